@@ -191,7 +191,7 @@ class Balancer:
         return {slot for shard in view.shards() for slot in self._kept_of(shard)}
 
     def full_brokers(self) -> set[str]:
-        """Return the brokers that have no room for new messages."""
+        """Return the brokers that have no space for new messages."""
         return {name for name, member in self._members.items() if member.is_full}
 
     def _kept_of(self, shard: meta.Slot) -> frozenset[int]:
@@ -329,7 +329,7 @@ class Balancer:
         fixed = self._fixed(shards)
         movable = [each for each in shards if each.slot not in fixed]
         # Full leaders reject messages, so relieving them comes before balance.
-        relieved = [(each, to) for each in movable if (to := _leader_with_room(view, each, full))]
+        relieved = [(each, to) for each in movable if (to := _leader_with_space(view, each, full))]
         if relieved:
             return relieved
         if follows_plan(view.config):
@@ -388,16 +388,16 @@ def _planned_leader(view: View, plan: ShardPlan, shard: meta.Slot, full: Contain
     return to if to and can_take_replicas(view, [to], full) else ""
 
 
-def _leader_with_room(view: View, shard: meta.Slot, full: set[str]) -> str:
+def _leader_with_space(view: View, shard: meta.Slot, full: set[str]) -> str:
     """If the leader is full, return a replica under which the shard would accept messages again."""
     if shard.primary not in full:
         return ""
-    with_room = [
+    with_space = [
         name for name in (*shard.replicas, *shard.adding) if name in shard.isr and name not in full
     ]
-    if len(with_room) < view.config.min_in_sync:
+    if len(with_space) < view.config.min_in_sync:
         return ""
-    for name in with_room:
+    for name in with_space:
         if view.is_serving(name) and not view.brokers[name].drain:
             return name
     return ""

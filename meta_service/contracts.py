@@ -77,7 +77,7 @@ class PeerSender(Protocol):
     def send(self, peer: str, message: Message) -> None:
         """Send a message. Drop it if the peer is not connected or does not read."""
 
-    def has_room(self, peer: str) -> bool:
+    def has_capacity(self, peer: str) -> bool:
         """Whether the peer reads what it is sent."""
 
 

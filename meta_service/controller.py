@@ -221,7 +221,7 @@ def _start_moves(
         if slot.slot in started or max(running) >= limit:
             continue
         if replacements is not None:
-            if replacements.lacking_room(slot, add):
+            if replacements.lacking_space(slot, add):
                 continue
             replacements.reserve(slot, add)
         started.add(slot.slot)

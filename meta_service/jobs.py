@@ -167,7 +167,7 @@ def _waiting_move(slot: meta.Slot, add: list[str], situation: Situation) -> meta
     view, shard, nodes = situation.view, shard_of(slot), ", ".join(add)
     reasons = [_unfit(name, situation) for name in add]
     if situation.replacements is not None:
-        small = situation.replacements.lacking_room(slot, add)
+        small = situation.replacements.lacking_space(slot, add)
         reasons += [f"too little disk space on {name}" for name in small]
     if any(
         len(each.isr) < min(view.config.min_in_sync, len(each.replicas)) for each in view.shards()

@@ -1,8 +1,8 @@
 """Moves a whole shard if its split takes long, so that a new broker gets data soon. Pure logic.
 
 A split needs all replicas in sync, and its leader must first sort the idempotency ids by slot. That
-takes minutes for millions of ids, and it needs room. A move needs neither, and it gives room to the
-broker that it removes. See docs/design/cluster.md#placement.
+takes minutes for millions of ids, and it needs space. A move needs neither, and it gives space to
+the broker that it removes. See docs/design/cluster.md#placement.
 """
 
 from __future__ import annotations

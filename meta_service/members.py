@@ -177,7 +177,7 @@ class Members:
         return (own_lists[-1] if own_lists else self.voters) - {self.node}
 
     def introduction(self, address: Member) -> Roster | None:
-        """Return what this node announces in its Hello, which has no room for the whole roster.
+        """Return what this node announces in its Hello, which has no space for the whole roster.
 
         It names the voters, and not the wanted nodes: the receiver waits for their logs, and new
         nodes may not run yet.

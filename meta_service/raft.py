@@ -594,7 +594,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
         Sending ends at `until_s`, so that a long backlog does not delay the other heartbeats.
         """
         next_index = self._SyncObj__raftNextIndex
-        while self._link.has_room(node.id):
+        while self._link.has_capacity(node.id):
             next_index[node] = min(next_index[node], self.journal.last_index + 1)
             # A message names the entry before its first one, so the journal must still have that.
             if next_index[node] - 1 < self.journal.first_index:

@@ -1,8 +1,8 @@
 """Chooses the brokers that take over the replicas of a lost broker. Pure logic.
 
 A replacement is an ordinary move. Nobody has asked for it, so it is stricter than a drain: it
-keeps every running replica and the leader, never narrows the zones of a shard, and needs room on
-the receiver's disk beforehand. If an operator drains the lost broker, zones and room are only
+keeps every running replica and the leader, never narrows the zones of a shard, and needs space on
+the receiver's disk beforehand. If an operator drains the lost broker, zones and free space are only
 preferences. See docs/design/cluster.md#replica-rebuilds.
 """
 
@@ -156,19 +156,19 @@ class Replacements:
         if not linked:
             return "", f"links to leaders are missing on {', '.join(sorted(in_zones))}"
 
-        with_room = self._with_room(linked, shard, is_drained=is_drained)
-        if not with_room and self._awaits_census():
+        with_space = self._with_space(linked, shard, is_drained=is_drained)
+        if not with_space and self._awaits_census():
             return "", UNCOUNTED
-        if not with_room:
+        if not with_space:
             return "", f"too little disk space on {', '.join(sorted(linked))}"
-        return min(with_room, key=lambda name: self._rank(name, shard)), ""
+        return min(with_space, key=lambda name: self._rank(name, shard)), ""
 
-    def _with_room(self, names: list[str], shard: meta.Slot, *, is_drained: bool) -> list[str]:
-        """Return the brokers with room for the shard. A drain falls back to any writable disk."""
-        with_room = [name for name in names if self._has_room(name, shard)]
-        self.needs_census |= not with_room
-        if with_room or not is_drained:
-            return with_room
+    def _with_space(self, names: list[str], shard: meta.Slot, *, is_drained: bool) -> list[str]:
+        """Return the brokers with space for the shard. A drain falls back to any writable disk."""
+        with_space = [name for name in names if self._has_space(name, shard)]
+        self.needs_census |= not with_space
+        if with_space or not is_drained:
+            return with_space
         return [name for name in names if self._is_writable(name)]
 
     def _count_zones(self, names: Iterable[str]) -> int:
@@ -182,7 +182,7 @@ class Replacements:
 
     # --- Disk space -------------------------------------------------------------------------------
 
-    def lacking_room(self, shard: meta.Slot, names: Iterable[str]) -> list[str]:
+    def lacking_space(self, shard: meta.Slot, names: Iterable[str]) -> list[str]:
         """Return the brokers among `names` to which the shard must not move for lack of space.
 
         While a broker is lost, this applies to every move but those of a drain. Otherwise
@@ -190,19 +190,19 @@ class Replacements:
         """
         if not self._lost or has_drained_replica(self._view, shard):
             return []
-        lacking = [name for name in names if not self._has_room(name, shard)]
+        lacking = [name for name in names if not self._has_space(name, shard)]
         self.needs_census |= bool(lacking)
         return lacking
 
     def reserve(self, shard: meta.Slot, names: Iterable[str]) -> None:
-        """Count a copy of the shard against the room of these brokers."""
+        """Count a copy of the shard against the free space of these brokers."""
         for name in names:
             self._reserved_bytes[name] += self._estimate_bytes(shard)
 
     def _is_writable(self, name: str) -> bool:
         return name in self._heartbeats and not self._heartbeats[name].disk_full
 
-    def _has_room(self, name: str, shard: meta.Slot) -> bool:
+    def _has_space(self, name: str, shard: meta.Slot) -> bool:
         if not self._is_writable(name) or shard.primary not in self._heartbeats:
             return False
         needed_bytes = self._reserved_bytes[name] + self._estimate_bytes(shard)

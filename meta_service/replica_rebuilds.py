@@ -124,11 +124,11 @@ class ReplicaRebuilds:
         is_near = bool(lost_brokers(view)) or any(
             0 < after_s <= 2 * missing_s for missing_s in self._missing_s.values()
         )
-        lacks_room = self.replacements is not None and self.replacements.needs_census
+        lacks_space = self.replacements is not None and self.replacements.needs_census
         has_work = any(report.rebuild != DONE for report in self.reports) or any(
             shard.adding for shard in view.shards()
         )
-        is_needed = lacks_room or has_full_brokers or (self.wants_census and has_work)
+        is_needed = lacks_space or has_full_brokers or (self.wants_census and has_work)
         self.wants_census = is_near and is_needed and view.config.feature_level >= HISTORY_CENSUS
 
     def _count_time(self, missing: list[meta.Broker], now_s: float) -> None:

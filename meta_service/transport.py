@@ -211,7 +211,7 @@ class Transport:
             return
         writer.write(seal.wrap(encode(message)))
 
-    def has_room(self, peer: str) -> bool:
+    def has_capacity(self, peer: str) -> bool:
         """Whether a peer is connected, and its send buffer is less than half full."""
         if peer not in self._out:
             return False

@@ -1,1 +1,1 @@
-"""The tests. `support` holds what they share; every other folder tests one room of the house."""
+"""The tests. `support` holds what they share; every other folder tests one part of the product."""

@@ -5,7 +5,7 @@
 The attacks are those of `tests` that protect clients from each other, but here the broker and the attacker are processes
 with the whole machine. Meanwhile another user logs in, sends, fetches and searches, again and again. The table shows its longest
 time for each, in milliseconds, and `inf` if the broker did not serve it. The last columns need a place in what all clients share:
-a wait with a new group in a mailbox of both users and room in memory, and a place in a group of Kafka clients. In the first line
+a wait with a new group in a mailbox of both users and space in memory, and a place in a group of Kafka clients. In the first line
 there is no attack: it shows what the machine and its disk contribute. On Linux, the times do not include waiting for a processor
 that other programs use.
 

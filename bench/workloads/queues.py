@@ -69,7 +69,7 @@ class Queue(ABC):
 
     @abstractmethod
     async def add_worker(self, client: Client, tag: str = "") -> None:
-        """Start a worker with room for one message."""
+        """Start a worker with capacity for one message."""
 
     @abstractmethod
     def _target(self, tag: str) -> tuple[str, Headers]:

@@ -173,11 +173,11 @@ class ClientAccess:
 
     def remember(self, subject: bytes, route: Any) -> None:
         """Cache the route of a command that the client may use as long as this object is in use."""
-        self.make_room(1)
+        self.make_space(1)
         self.routes[subject] = route
 
-    def make_room(self, count: int) -> None:
-        """Clear `routes` if it has no room for `count` more subjects."""
+    def make_space(self, count: int) -> None:
+        """Clear `routes` if it has no capacity for `count` more subjects."""
         if len(self.routes) + count > _DECISIONS_MAX:
             self.routes.clear()
 

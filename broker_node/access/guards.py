@@ -117,7 +117,7 @@ class Guards:
 
     def _add(self, job: _Job, questions: list[GuardQuestion]) -> None:
         user = job.lane.user
-        if self._is_closed or not self._waiting.has_room(user):
+        if self._is_closed or not self._waiting.has_capacity(user):
             self.waits.on_refused(job.ticket.wait, "its queue is full")
             job.resume(error("UNAVAILABLE", reason="too many messages wait for guards; retry"))
             return

@@ -93,7 +93,7 @@ class KeyServers:
 
         Raises LIMIT_EXCEEDED.
         """
-        if not self.waiting.has_room(account):
+        if not self.waiting.has_capacity(account):
             raise error(
                 "LIMIT_EXCEEDED",
                 reason=f"{self.waiting.used} registrations are waiting for the keys of signers",

@@ -172,7 +172,7 @@ class ModelQueue:
         else:
             jobs.append(job)
         self._waiting.add(user, job.size_bytes)
-        while len(self._jobs.get(user, ())) > 1 and not self._waiting.has_room(user, 0):
+        while len(self._jobs.get(user, ())) > 1 and not self._waiting.has_capacity(user, 0):
             self._resume_oldest(user, None)
         self._submit()
 

@@ -240,7 +240,7 @@ class Referee:
             done(Answer(Outcome.SLOW))
         elif known is not None:
             known.waiting.append(done)
-        elif self._places.has_room(question.user):
+        elif self._places.has_capacity(question.user):
             self._add(key, question, [done])
             self._queue.add(question.user, key)
             self._start_queued()

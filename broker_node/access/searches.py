@@ -269,7 +269,7 @@ class Searches:
                 self._latest[tie] = ticket
         if not searches:
             self._on_ready(job)
-        elif not self._contents.has_room(user, 0):
+        elif not self._contents.has_capacity(user, 0):
             searches.clear()
             self._postponed.add(user, job)
         else:

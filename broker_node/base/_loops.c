@@ -383,8 +383,8 @@ static Span read_only_id(PyObject *header) {
 
 static PyObject *count_plain(PyObject *module, PyObject *arguments) {
     PyObject *messages;
-    Py_ssize_t position, room_bytes, size = 0, count = 0;
-    if (!PyArg_ParseTuple(arguments, "O!nn", &PyList_Type, &messages, &position, &room_bytes))
+    Py_ssize_t position, bytes_left, size = 0, count = 0;
+    if (!PyArg_ParseTuple(arguments, "O!nn", &PyList_Type, &messages, &position, &bytes_left))
         return NULL;
     Py_ssize_t left = PyList_GET_SIZE(messages) - position;
     if (position < 0 || left < 0)
@@ -404,7 +404,7 @@ static PyObject *count_plain(PyObject *module, PyObject *arguments) {
         Span id = header_size ? read_only_id(fields[1]) : (Span){"", 0};
         for (int field = 0; field < 3; field++)
             Py_DECREF(fields[field]); /* the message still has its header */
-        if ((header_size && !id.size) || plain_size > room_bytes - size) break;
+        if ((header_size && !id.size) || plain_size > bytes_left - size) break;
         if (!count) first = id;
         if (id.size != first.size || (id.size && memcmp(id.start, first.start, id.size - 1))) break;
         if (id.size) PyBytes_AS_STRING(ends)[count] = id.start[id.size - 1];
@@ -726,7 +726,7 @@ static int stage_message(Staging *staging, PyObject *mailbox, PyObject *fields[3
     for (int i = 0; i < 3; i++) size += PyBytes_GET_SIZE(fields[i]);
     for (int tier = 0; tier < TIERS; tier++) messages += numbers[COUNTS + tier];
     if (numbers[EXPIRES_MS] <= staging->now_ms || numbers[LAST_MS] > staging->now_ms) return 0;
-    /* `RoomLimits.left` in broker_node/mailbox/writing/room.py */
+    /* `CapacityLimits.left` in broker_node/mailbox/writing/capacity.py */
     if (messages >= staging->messages_max || numbers[SIZE_BYTES] + size > part->bytes_max) return 0;
     if (PyBytes_GET_SIZE(fields[1])) {
         int result = stage_id(staging, mailbox, fields[1], numbers[ID], msg_id);
@@ -837,9 +837,9 @@ static int add_to_shard(PyObject *parts, PyObject *shards, uint32_t hash, PyObje
 static PyObject *divide_sends(PyObject *module, PyObject *arguments) {
     PyObject *burst, *find, *command, *shards;
     unsigned char same_min;
-    Py_ssize_t room;
+    Py_ssize_t capacity;
     if (!PyArg_ParseTuple(arguments, "O!(OO)O!bn", &PyList_Type, &burst, &find, &command,
-                          &PyList_Type, &shards, &same_min, &room))
+                          &PyList_Type, &shards, &same_min, &capacity))
         return NULL;
     PyObject *messages = PyList_AsTuple(burst), *parts = messages ? PyDict_New() : NULL;
     int result = parts ? 1 : -1;
@@ -856,10 +856,10 @@ static PyObject *divide_sends(PyObject *module, PyObject *arguments) {
         uint32_t hash = 0;
         result = size < 0 ? -1 : !is_same;
         for (int field = 0; field < 3; field++) size += PyBytes_GET_SIZE(fields[field]);
-        if (result > 0) result = size > room ? 0 : hash_address(find, command, subject, &hash);
+        if (result > 0) result = size > capacity ? 0 : hash_address(find, command, subject, &hash);
         if (result > 0) result = has_only_id(fields[1]);
         if (result > 0) result = add_to_shard(parts, shards, hash, message, size);
-        if (result > 0) room -= size;
+        if (result > 0) capacity -= size;
         for (int field = 0; field < 3; field++) Py_DECREF(fields[field]);
         Py_DECREF(subject);
     }
@@ -879,7 +879,7 @@ static int has_prefix(PyObject *reply, PyObject *prefix) {
            !memchr(subject + size, '>', rest);
 }
 
-/* The payload of a reply. `buffer` has room for the one with this id. */
+/* The payload of a reply. `buffer` has space for the one with this id. */
 static Span put_reply(char *buffer, uint64_t msg_id) {
     char *end = put_bytes(buffer, "{\"error\":\"\"", 11);
     if (msg_id) end = put_decimal(put_bytes(end, ",\"msg_id\":", 10), msg_id);
@@ -896,7 +896,7 @@ static PyObject *write_replies(PyObject *module, PyObject *arguments) {
     int is_list = PyList_CheckExact(ids);
     uint64_t msg_id = is_list ? 0 : PyLong_AsUnsignedLongLong(ids);
     if (PyErr_Occurred()) return NULL;
-    Py_ssize_t count = PyList_GET_SIZE(messages), room = 0, size = 0,
+    Py_ssize_t count = PyList_GET_SIZE(messages), capacity = 0, size = 0,
                sid_size = PyBytes_GET_SIZE(sid);
     if (is_list && PyList_GET_SIZE(ids) != count)
         return PyErr_Format(PyExc_ValueError, "%zd messages have other ids", count);
@@ -907,11 +907,11 @@ static PyObject *write_replies(PyObject *module, PyObject *arguments) {
         if (find_slots(&publish_slots, message)) return NULL;
         PyObject *reply = SLOT(publish_slots, message, 0);
         if (!PyBytes_CheckExact(reply) || !has_prefix(reply, prefix)) Py_RETURN_NONE;
-        room += PyBytes_GET_SIZE(reply) + sid_size + REPLY_BYTES_MAX;
+        capacity += PyBytes_GET_SIZE(reply) + sid_size + REPLY_BYTES_MAX;
         if (is_list && PyBytes_CheckExact(PyList_GET_ITEM(ids, i)))
-            room += PyBytes_GET_SIZE(PyList_GET_ITEM(ids, i));
+            capacity += PyBytes_GET_SIZE(PyList_GET_ITEM(ids, i));
     }
-    PyObject *frames = PyBytes_FromStringAndSize(NULL, room);
+    PyObject *frames = PyBytes_FromStringAndSize(NULL, capacity);
     if (!frames) return NULL;
     char *at = PyBytes_AS_STRING(frames), buffer[50];
     for (Py_ssize_t i = 0; i < count; i++) {
@@ -950,7 +950,7 @@ static PyObject *write_messages(PyObject *module, PyObject *arguments) {
     int has_headers;
     if (!PyArg_ParseTuple(arguments, "SO!p", &sid, &PyList_Type, &messages, &has_headers))
         return NULL;
-    Py_ssize_t count = PyList_GET_SIZE(messages), room = 0, size = 0;
+    Py_ssize_t count = PyList_GET_SIZE(messages), capacity = 0, size = 0;
     PyObject *(*fields)[3] = PyMem_Calloc(count + 1, sizeof *fields);
     if (!fields) return PyErr_NoMemory();
     for (Py_ssize_t i = 0; i < count; i++) {
@@ -961,10 +961,10 @@ static PyObject *write_messages(PyObject *module, PyObject *arguments) {
             goto end;
         }
         if (read_fields(message, fields[i])) goto end;
-        for (int field = 0; field < 3; field++) room += PyBytes_GET_SIZE(fields[i][field]);
-        room += PyBytes_GET_SIZE(subject) + PyBytes_GET_SIZE(sid) + REPLY_BYTES_MAX;
+        for (int field = 0; field < 3; field++) capacity += PyBytes_GET_SIZE(fields[i][field]);
+        capacity += PyBytes_GET_SIZE(subject) + PyBytes_GET_SIZE(sid) + REPLY_BYTES_MAX;
     }
-    if (!(frames = PyBytes_FromStringAndSize(NULL, room))) goto end;
+    if (!(frames = PyBytes_FromStringAndSize(NULL, capacity))) goto end;
     char *at = PyBytes_AS_STRING(frames);
     for (Py_ssize_t i = 0; i < count; i++) {
         PyObject *reply = fields[i][0], *header = fields[i][1], *payload = fields[i][2];
@@ -1180,11 +1180,11 @@ static PyObject *write_deliveries(PyObject *module, PyObject *arguments) {
     if (!PyArg_ParseTuple(arguments, "SSO!S|S", &subject, &sid, &PyList_Type, &messages, &fence,
                           &done))
         return NULL;
-    Py_ssize_t done_room = done && PyBytes_GET_SIZE(done) ? PyBytes_GET_SIZE(done) + 21
+    Py_ssize_t done_size = done && PyBytes_GET_SIZE(done) ? PyBytes_GET_SIZE(done) + 21
                                                           : 0; /* with an id and a space */
-    Py_ssize_t count = PyList_GET_SIZE(messages), size = 0, room = 0;
+    Py_ssize_t count = PyList_GET_SIZE(messages), size = 0, capacity = 0;
     Py_ssize_t fixed = PyBytes_GET_SIZE(subject) + PyBytes_GET_SIZE(sid) + PyBytes_GET_SIZE(fence) +
-                       done_room + DELIVERY_BYTES_MAX;
+                       done_size + DELIVERY_BYTES_MAX;
     Delivery *deliveries = PyMem_Malloc(
         (size_t)(count + 1) * sizeof *deliveries); /* their objects belong to `messages` */
     if (!deliveries) return PyErr_NoMemory();
@@ -1197,21 +1197,21 @@ static PyObject *write_deliveries(PyObject *module, PyObject *arguments) {
             frames = Py_NewRef(Py_None);
             goto end;
         }
-        room += fixed + delivery->lines.size + reply_size + PyBytes_GET_SIZE(delivery->payload);
+        capacity += fixed + delivery->lines.size + reply_size + PyBytes_GET_SIZE(delivery->payload);
     }
-    if (!(frames = PyBytes_FromStringAndSize(NULL, room))) goto end;
+    if (!(frames = PyBytes_FromStringAndSize(NULL, capacity))) goto end;
     char *at = PyBytes_AS_STRING(frames);
     for (Py_ssize_t i = 0; i < count; i++) {
         /* The sizes come before the header, so write the header behind the longest possible line,
          * and then move it. */
         Py_ssize_t payload_size = PyBytes_GET_SIZE(deliveries[i].payload);
-        char *header = at + PyBytes_GET_SIZE(subject) + PyBytes_GET_SIZE(sid) + done_room + 50;
+        char *header = at + PyBytes_GET_SIZE(subject) + PyBytes_GET_SIZE(sid) + done_size + 50;
         Py_ssize_t header_size = put_header(header, &deliveries[i], fence) - header;
         at = put_span(put_text(at, "HMSG "), subject);
         *at++ = ' ';
         at = put_span(at, sid);
         *at++ = ' ';
-        if (done_room) at = put_text(put_decimal(put_span(at, done), deliveries[i].msg_id), " ");
+        if (done_size) at = put_text(put_decimal(put_span(at, done), deliveries[i].msg_id), " ");
         at = put_decimal(at, (uint64_t)header_size);
         *at++ = ' ';
         at = put_text(put_decimal(at, (uint64_t)(header_size + payload_size)), "\r\n");
@@ -1235,7 +1235,7 @@ static PyObject *write_frames(PyObject *module, PyObject *arguments) {
                           &lists[3]))
         return NULL;
     Py_ssize_t count = PyList_GET_SIZE(lists[0]),
-               room = count * (PyBytes_GET_SIZE(sid) + REPLY_BYTES_MAX), size = 0;
+               capacity = count * (PyBytes_GET_SIZE(sid) + REPLY_BYTES_MAX), size = 0;
     for (int part = 0; part < 4; part++) {
         if (PyList_GET_SIZE(lists[part]) != count)
             return PyErr_Format(PyExc_ValueError, "the lists have different lengths");
@@ -1244,10 +1244,10 @@ static PyObject *write_frames(PyObject *module, PyObject *arguments) {
             if (!PyBytes_CheckExact(item))
                 return PyErr_Format(PyExc_TypeError, "the parts of a message must be bytes");
             if (!part && PyBytes_GET_SIZE(prefix) && !has_prefix(item, prefix)) Py_RETURN_NONE;
-            room += PyBytes_GET_SIZE(item);
+            capacity += PyBytes_GET_SIZE(item);
         }
     }
-    if (!(frames = PyBytes_FromStringAndSize(NULL, room))) return NULL;
+    if (!(frames = PyBytes_FromStringAndSize(NULL, capacity))) return NULL;
     char *at = PyBytes_AS_STRING(frames);
     for (Py_ssize_t i = 0; i < count; i++) {
         PyObject *reply = PyList_GET_ITEM(lists[1], i), *header = PyList_GET_ITEM(lists[2], i),

@@ -201,11 +201,11 @@ class Intake:
         self._serve()
 
     def _serve(self) -> None:
-        """Continue waiting connections, the lightest first, while there is room."""
+        """Continue waiting connections, the lightest first, while there is capacity."""
         try:
             while self.waiting:
                 usage = self._order[0][2]
-                if usage in self.waiting and not self._has_room_for(usage):
+                if usage in self.waiting and not self._has_capacity_for(usage):
                     break
                 heappop(self._order)
                 if (then := self.waiting.get(usage)) is not None:
@@ -216,7 +216,7 @@ class Intake:
             if self.waiting:
                 self._poll_later()
 
-    def _has_room_for(self, usage: Usage) -> bool:
+    def _has_capacity_for(self, usage: Usage) -> bool:
         pressure = self._pressure()
         if pressure <= usage.tolerance:
             return True

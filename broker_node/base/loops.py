@@ -125,11 +125,11 @@ def _may_follow(subject: bytes, last: bytes, *, is_mixed: bool) -> bool:
 
 
 def count_plain(
-    messages: list[Publish], position: int, room_bytes: int
+    messages: list[Publish], position: int, bytes_left: int
 ) -> tuple[int, int, bytes, bytes]:
     """Measure the next messages that the broker can store in one step.
 
-    These messages fit into `room_bytes`, and have no header or a usual one. Either none has an
+    These messages fit into `bytes_left`, and have no header or a usual one. Either none has an
     idempotency id, or their ids differ only in the last byte.
 
     Returns their number, the size of their records, the common start of their ids, and the last
@@ -140,7 +140,7 @@ def count_plain(
     for message in messages[position:]:
         usual_header = headers.USUAL_SEND.fullmatch(message.header)
         plain_size = len(message.header) + len(message.payload)
-        if (message.header and usual_header is None) or plain_size > room_bytes - size:
+        if (message.header and usual_header is None) or plain_size > bytes_left - size:
             break
         idempotency_id = usual_header[1] if usual_header is not None else b""
         if count and (idempotency_id[:-1] != start or bool(idempotency_id) != bool(ends)):
@@ -193,7 +193,7 @@ def stage_part(
     routes: tuple[Callable[[bytes], object], object],
     ids: tuple[Callable[[Any, bytes], dict[int, bytes] | None], int],
     active: Mapping[bytes, Box],
-    room: tuple[int, int],
+    capacity: tuple[int, int],
     now_ms: int,
 ) -> tuple[list[Box], list[int]]:
     """Stage the first messages of a burst whose mailboxes have the same backend.
@@ -225,7 +225,7 @@ def divide_sends(
     if not shards:
         return parts
     find, command = routes
-    room_bytes = bytes_max
+    bytes_left = bytes_max
     # `later` is `same_min - 1` places ahead. If it shares the subject object, a run begins.
     for message, later in zip_longest(burst, burst[same_min - 1 :]):
         route = find(message.subject)
@@ -236,9 +236,9 @@ def divide_sends(
         size = (
             len(message.subject) + len(message.reply) + len(message.header) + len(message.payload)
         )
-        room_bytes -= size
+        bytes_left -= size
         begins_run = later is not None and later.subject is message.subject
-        if room_bytes < 0 or shard < 0 or begins_run:
+        if bytes_left < 0 or shard < 0 or begins_run:
             break
         if message.header and headers.plain_idempotency_id(message.header) is None:
             break

@@ -64,7 +64,7 @@ class ScanQueue:
     def run(self, owner: int, scan: Scan, fail: Fail, account: str = "") -> None:
         """Run a scan, at once if possible. `fail` gets the error that it raises."""
         is_connection_full = self._count(owner, account) >= SCANS_PER_CONNECTION_MAX
-        if is_connection_full or not self._places.has_room(account):
+        if is_connection_full or not self._places.has_capacity(account):
             fail(error("LIMIT_EXCEEDED", reason="requests that read many messages or mailboxes"))
             return
         self._places.add(account)
@@ -75,7 +75,7 @@ class ScanQueue:
 
         Such scans leave most places to the requests that cannot wait.
         """
-        if self._places.of(account) > SCANS_MAX // 10 or not self._places.has_room(account):
+        if self._places.of(account) > SCANS_MAX // 10 or not self._places.has_capacity(account):
             return False
         return self._count(owner, account) < _FEW
 

@@ -443,14 +443,14 @@ class BaseSession(ABC, Generic[F]):
 
     # --- Subscriptions and counters ---------------------------------------------------------------
 
-    def has_room_for(self, subject: bytes) -> bool:
+    def has_capacity_for(self, subject: bytes) -> bool:
         """Return whether the limits permit one more subscription to this subject."""
         if len(self.subscriptions) >= self._manager.settings.max_subscriptions:
             return False
         tokens = self._tokens + subject.count(b".") + 1
         if tokens > SUBSCRIPTION_TOKENS_MAX:
             return False
-        return self._manager.subscriptions.has_room(self.account.name)
+        return self._manager.subscriptions.has_capacity(self.account.name)
 
     def count_subscription(self, sid: bytes, sub: Subscription) -> None:
         """Count a new subscription for the limits."""

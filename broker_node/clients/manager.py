@@ -7,7 +7,7 @@ parameter, so a test moves it and calls `sweep`.
 
 **Places.** Sessions, closing sockets and unfinished handshakes all use a file descriptor, so they
 share `max_connections`. A client that logs in at once must get in, however many silent sockets
-others keep open. So a new connection evicts one that has not logged in (`_make_room`), and is
+others keep open. So a new connection evicts one that has not logged in (`_make_space`), and is
 rejected only if authenticated clients have all places.
 """
 
@@ -137,7 +137,7 @@ class ConnectionManager:
         self.traffic.connections += 1
         if self.is_rejecting_new:
             error = "no clients are served here now, connect to another server"
-        elif not self._make_room(session.network):
+        elif not self._make_space(session.network):
             error = "maximum connections exceeded"
             self._warn_full()
         else:
@@ -157,7 +157,7 @@ class ConnectionManager:
             )
             log.warning(text, len(self.sessions), self.max_connections)
 
-    def _make_room(self, network: str) -> bool:
+    def _make_space(self, network: str) -> bool:
         """Free a place for a new connection. Returns False if authenticated clients have them all.
 
         A full server first gives up a closing socket, then a handshake, and then the oldest
@@ -193,10 +193,10 @@ class ConnectionManager:
 
     def add_handshake(self, connection: Handshake) -> bool:
         """Give a place to a connection without a session. Returns False if there is none."""
-        has_room = self._make_room("")
-        if has_room:
+        has_capacity = self._make_space("")
+        if has_capacity:
             self.handshakes[connection] = None
-        return has_room
+        return has_capacity
 
     def on_authenticated(self, session: AnySession) -> None:
         """Stop counting a session as unauthenticated, because it has logged in or closed."""
@@ -253,13 +253,13 @@ class ConnectionManager:
 
     def _is_account_full(self, account: Principal) -> bool:
         """Return whether an account has reached its quota or, without one, its share of places."""
-        room = self.broker.accounts.quotas.room(account, "connections")
+        remaining = self.broker.accounts.quotas.remaining(account, "connections")
         # The shares follow `max_connections`, which is a public attribute.
         self._connections.limit = self.max_connections
-        has_quota = room != math.inf
+        has_quota = remaining != math.inf
         if has_quota:
-            return room <= 0
-        if self._connections.has_room(account.name):
+            return remaining <= 0
+        if self._connections.has_capacity(account.name):
             return False
         self._warn_full()
         return True

@@ -163,10 +163,10 @@ class Parser:
         """
         kept = len(self._line)
         size_max = CONTROL_LINE_BYTES_MAX if self._connected else CONNECT_BYTES_MAX
-        room = size_max + 2 - kept  # for the rest of the line, including its CRLF
-        stop = data.find(b"\n", position, position + room)
+        bytes_left = size_max + 2 - kept  # for the rest of the line, including its CRLF
+        stop = data.find(b"\n", position, position + bytes_left)
         if stop < 0:
-            if len(data) - position >= room:
+            if len(data) - position >= bytes_left:
                 raise ProtocolError(CONTROL_LINE_TOO_LONG)
             self._line += data[position:]
             return len(data)

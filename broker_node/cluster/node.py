@@ -362,15 +362,17 @@ class ClusterNode:
     def _exchange_disk_reports(self) -> None:
         disk = self._broker.disk
         disk.node, disk.peers = self.node, self._peer_statuses.disk_reports()
-        self._peer_statuses.set_room(self.replicator.rooms.get(self.node, ENOUGH_ROOM), disk.report)
-        self.replicator.making_room = {
+        self._peer_statuses.set_space_level(
+            self.replicator.space_levels.get(self.node, ENOUGH_ROOM), disk.report
+        )
+        self.replicator.freeing_space = {
             name for name, each in disk.peers.items() if each.slows_copies
         }
         disk.wants_census, self.session.slot_sizes = self.session.wants_census, disk.slot_sizes
-        disk.expects_copy = self.node in self.replicator.rooms and self._may_get_copy()
+        disk.expects_copy = self.node in self.replicator.space_levels and self._may_get_copy()
 
     def _may_get_copy(self) -> bool:
-        """Whether a rebuild, a move or a drain may be waiting for room on this broker's disk."""
+        """Whether a rebuild, a move or a drain may be waiting for space on this broker's disk."""
         drained = {name for name, broker in self.session.brokers.items() if broker.drain}
         return self.session.wants_census or any(
             self.node in slot.adding
@@ -433,7 +435,7 @@ class ClusterNode:
     def _on_standings(self, link: BrokerLink, standings: Iterable[Standing]) -> None:
         self._peer_statuses.on_standings(link, standings)
         if (standing := self._peer_statuses.received.get(link)) is not None:
-            self.replicator.on_room(link.node, standing.room)
+            self.replicator.on_space_level(link.node, standing.room)
             if standing.standstill or standing.room != ENOUGH_ROOM:
                 self._rest.interrupt()
         self._update_websockets()

@@ -92,7 +92,7 @@ def fetch_for_feed(request: Request) -> None:
         shares=body.room > 0,
     )
     if mailbox.rules is not None:
-        mailbox.rules.on_room(params.owner, body.feed, body.room)
+        mailbox.rules.on_capacity(params.owner, body.feed, body.room)
     request.partition.fetcher.fetch(mailbox, params, partial(_on_fetched, request, body, mailbox))
 
 
@@ -112,7 +112,7 @@ def _on_fetched(
     messages: list[Fetched],
 ) -> None:
     if mailbox.rules is not None:
-        mailbox.rules.on_room(request.client.id, body.feed, body.room - len(messages))
+        mailbox.rules.on_capacity(request.client.id, body.feed, body.room - len(messages))
     if failure is not None:
         request.fail(failure)
         return

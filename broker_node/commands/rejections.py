@@ -76,7 +76,7 @@ def count_same_rejections(
     full_mailbox: Mailbox | None
     match failure:
         case CapacityError() if mailbox is not None:
-            # The mailbox may have room for a smaller message, and a duplicate needs no room.
+            # The mailbox may have space for a smaller message, and a duplicate needs none.
             rejected_bytes_min = len(rejected.header) + len(rejected.payload)
             full_mailbox = mailbox
         case NotFound() if mailbox is None:

@@ -202,7 +202,7 @@ class Watches:
         if self._clock.monotonic_s() >= watch.deadline_s:
             request.event = None  # An idle watch must not fill the audit log.
             watch.reply([], [])
-        elif self._places.has_room(watch.account):
+        elif self._places.has_capacity(watch.account):
             self._places.add(watch.account)
             self._waiting.setdefault(request.client.id, []).append(watch)
         else:

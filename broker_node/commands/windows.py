@@ -2,7 +2,7 @@
 
     FETCH with config.window   opens the window. Messages follow while the client has fewer than
                                that many without an outcome.
-    PUB to a message's reply   is a MSG.DONE. It reports the outcome of the message, and makes room
+    PUB to a message's reply   is a MSG.DONE. It reports the outcome of the message, and makes space
     subject                    for the next one.
     the same FETCH again       replaces the window, perhaps with another size. Size 0 ends it.
     status 204, or an error    is the last reply.

@@ -508,7 +508,7 @@ class Broker:
         if access is not None:
             # A full cache is cleared. That must happen first, and not in the middle of this burst.
             known_count = sum(map(is_known, map(_subject_of, burst)))
-            access.make_room(len(burst) - known_count)
+            access.make_space(len(burst) - known_count)
         for count, subject in enumerate(map(_subject_of, burst), 1):
             if is_known(subject):
                 continue

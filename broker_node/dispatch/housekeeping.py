@@ -1,6 +1,6 @@
 """The periodic work of a broker on its disk.
 
-Each tick checks the free space, deletes history if the disk needs room, and lets some partitions
+Each tick checks the free space, deletes history if the disk needs space, and lets some partitions
 reclaim expired data and archive old messages.
 """
 
@@ -16,7 +16,7 @@ from broker_node.partitions.history.counting import HistoryCount
 from broker_node.partitions.history.deleting import HistoryDeletion
 from broker_node.partitions.history.walk import HistoryHost
 from broker_node.partitions.partition import Partition
-from broker_node.storage import backup_room
+from broker_node.storage import backup_space
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store, StoreStat
 from broker_node.storage.lmdb_store import LmdbStore
@@ -59,7 +59,7 @@ class Housekeeping:
         stat = self._check_space()
         self._accounts.update(stat)
         self._share_audit_budget()
-        self._keep_room(stat)
+        self._keep_free_space(stat)
         self._visit_partitions()
 
     def close(self) -> None:
@@ -71,7 +71,7 @@ class Housekeeping:
         self._disk.evictions.flush()
 
     def _check_space(self) -> StoreStat:
-        """Tell each partition whether it has room for new messages."""
+        """Tell each partition whether it has space for new messages."""
         stat = self._store.stat()
         was_writable = self.is_writable
         # A failed store counts as writable, so that clients get its error, and not "disk full".
@@ -80,7 +80,7 @@ class Housekeeping:
             self._log_space(stat)
         for partition in self._partitions():
             partition.durable.is_writable = (
-                self.is_writable and partition.durable.commit.have_replicas_room()
+                self.is_writable and partition.durable.commit.have_replicas_space()
             )
         return stat
 
@@ -100,7 +100,7 @@ class Housekeeping:
         if all(partition.feature_level >= SHARED_AUDIT for partition in partitions):
             budget.publish(sizes, now_s)
 
-    def _keep_room(self, stat: StoreStat) -> None:
+    def _keep_free_space(self, stat: StoreStat) -> None:
         """Update how much history must go (mailbox/disk_space.py), and continue deleting it."""
         now_s = self._clock.monotonic_s()
         for partition in self._partitions():
@@ -109,7 +109,7 @@ class Housekeeping:
                 self._disk.on_refused(now_s)
         least_above_share = min(self._accounts.above_share.values(), default=0)
         if isinstance(self._store, LmdbStore):
-            self._store.backup_fraction = backup_room.wanted_fraction(self._store.directory)
+            self._store.backup_fraction = backup_space.wanted_fraction(self._store.directory)
         self._disk.update(stat, now_s, least_above_share)
         if self._disk.trim_bytes and self._trimmer is not None:
             self._trimmer.ask(self._disk.trim_bytes)

@@ -478,13 +478,13 @@ class MailboxReader:
             self.release([each.msg_id for each in messages])
         done(failure or messages)
 
-    def end_wait(self, feed: int, room: int = 0) -> None:
+    def end_wait(self, feed: int, capacity: int = 0) -> None:
         """End the waiting `fetch` that has this `FeedFetch.feed`, without messages.
 
-        `room` is the `FeedFetch.room` of the next fetch.
+        `capacity` is the `FeedFetch.room` of the next fetch.
         """
         self._run(
-            self._request(b"MSG.FETCH", FeedFetch(feed, room=room), None),
+            self._request(b"MSG.FETCH", FeedFetch(feed, room=capacity), None),
             is_permitted=self._has_fetched,
         )
 

@@ -73,12 +73,12 @@ class Accounts:
 
     def check_mailboxes(self, account: Principal) -> None:
         """Raise LIMIT_EXCEEDED if the account may not create a mailbox."""
-        room = self.quotas.room(account, "mailboxes")
-        if room == inf:  # Without a quota, the account has a share of the broker's limit.
-            if self._mailboxes.has_room(account.name):
+        remaining = self.quotas.remaining(account, "mailboxes")
+        if remaining == inf:  # Without a quota, the account has a share of the broker's limit.
+            if self._mailboxes.has_capacity(account.name):
                 return
             limit = str(self._mailboxes.of(account.name))
-        elif room > 0:
+        elif remaining > 0:
             return
         else:
             limit = "the quota of"

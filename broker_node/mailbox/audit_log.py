@@ -376,7 +376,7 @@ class AuditLog:
             self._unchecked = dict.fromkeys(self.logs.values())
             self._expiry_ms = inf
         bytes_max = self._budget.log_bytes_max(self._budget_bytes)
-        if bytes_max < self._budget_bytes:  # An idle log can have to make room for the others.
+        if bytes_max < self._budget_bytes:  # An idle log can have to make space for the others.
             too_large = (log for log in self.logs.values() if log.size_bytes > bytes_max)
             self._unchecked.update(dict.fromkeys(too_large))
 

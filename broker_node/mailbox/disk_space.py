@@ -1,6 +1,6 @@
-"""Decides how much history must go to keep room on the disks of this broker and its replicas.
+"""Decides how much history must go to keep space free on the disks of this broker and its replicas.
 
-*History* is what a mailbox keeps only while there is room: acknowledged messages and finished
+*History* is what a mailbox keeps only while there is free space: acknowledged messages and finished
 tasks. partitions/history/ counts and deletes it. docs/design/storage.md#disk-space has the
 reasons for the rule:
 
@@ -12,8 +12,8 @@ reasons for the rule:
    or at least to open a full disk again.
 3. No worker process can use the free pages in the data file of another one. So if a worker's data
    keeps growing below the watermark, the others delete history and trim their files for it.
-4. After a backup has run out of room, the watermark is higher, and history goes down to it while
-   new data arrives (storage/backup_room.py).
+4. After a backup has run out of space, the watermark is higher, and history goes down to it while
+   new data arrives (storage/backup_space.py).
 
 So an idle broker deletes nothing, whatever happens to its disk.
 
@@ -92,7 +92,7 @@ class DiskSpace:
         self.can_trim = False  # The owner sets it for a worker that can trim its data file.
         self.trim_bytes = 0  # The owner should return so much to the disk for the other workers.
         # The cluster sets these two: whether the meta service asks for `slot_sizes`, and whether
-        # a replica waits for room on this disk.
+        # a replica waits for space on this disk.
         self.wants_census = self.expects_copy = False
         self.slot_sizes: dict[int, SlotSize] = {}
         self.report = DiskReport()
@@ -104,7 +104,7 @@ class DiskSpace:
         self.peers: Mapping[str, DiskReport] = {}
         # By broker: the history on its disk in the shards that this broker leads.
         self.history_bytes: dict[str, int] = {}
-        # The room for new data, if the history that was counted were deleted.
+        # The space for new data, if the history that was counted were deleted.
         self.available_bytes = 0
         # Below the watermark, the store should use no more than this.
         self._used_bytes_max: int | None = None
@@ -154,12 +154,12 @@ class DiskSpace:
         history_bytes = sum(histories)
 
         # Rule 1. Below the watermark, the limit can only fall.
-        missing_bytes = self._watermark_bytes(stat) - stat.room_bytes
+        missing_bytes = self._watermark_bytes(stat) - stat.free_space_bytes
         self._used_bytes_max = self._next_limit(stat, missing_bytes)
         self._notice_growth(stat, step_bytes, now_s)
 
         # Rule 2. Lowering the limit is enough, because rule 1 then does the work.
-        lacking_bytes = stat.safe_room_bytes - stat.room_bytes
+        lacking_bytes = stat.safe_space_bytes - stat.free_space_bytes
         if above_share_bytes:
             lacking_bytes = max(lacking_bytes, above_share_bytes + step_bytes)
         has_demand = self._has_demand(now_s)
@@ -180,9 +180,9 @@ class DiskSpace:
         is_due = excess_bytes >= step_bytes or is_needed_now
         delete_bytes = max(excess_bytes, step_bytes) if is_due else 0
 
-        below_alert_bytes = int(DISK_ALERT_FRACTION * stat.reserve_bytes) - stat.room_bytes
-        self.available_bytes = stat.room_bytes + history_bytes
-        is_falling_behind = 2 * stat.room_bytes < stat.safe_room_bytes + stat.watermark_bytes
+        below_alert_bytes = int(DISK_ALERT_FRACTION * stat.reserve_bytes) - stat.free_space_bytes
+        self.available_bytes = stat.free_space_bytes + history_bytes
+        is_falling_behind = 2 * stat.free_space_bytes < stat.safe_space_bytes + stat.watermark_bytes
         slows_copies = is_due and history_bytes > 0 and is_falling_behind
 
         # Rule 3.
@@ -233,18 +233,18 @@ class DiskSpace:
         return max(wanted_bytes - spare_bytes, 0) if wanted_bytes else 0
 
     def _watermark_bytes(self, stat: StoreStat) -> int:
-        """Return the room below which new data replaces history."""
+        """Return the free space below which new data replaces history."""
         shares_disk = self.is_worker and bool(self.peers) and not self.can_trim
         # Filling the free pages of the own file takes nothing from the other workers.
-        if not shares_disk or stat.reusable_bytes > 2 * stat.safe_room_bytes:
+        if not shares_disk or stat.reusable_bytes > 2 * stat.safe_space_bytes:
             return stat.watermark_bytes
-        return stat.safe_room_bytes + int(DISK_WORKER_WATERMARK_FRACTION * stat.capacity_bytes)
+        return stat.safe_space_bytes + int(DISK_WORKER_WATERMARK_FRACTION * stat.capacity_bytes)
 
     def _notice_growth(self, stat: StoreStat, step_bytes: int, now_s: float) -> None:
         """Record demand for a while, each time the store grows by a step below the watermark."""
         used_bytes = stat.used_bytes
-        has_room = stat.room_bytes >= self._watermark_bytes(stat)
-        if has_room or self._used_bytes_before is None or used_bytes < self._used_bytes_before:
+        has_capacity = stat.free_space_bytes >= self._watermark_bytes(stat)
+        if has_capacity or self._used_bytes_before is None or used_bytes < self._used_bytes_before:
             self._used_bytes_before = used_bytes
         elif used_bytes - self._used_bytes_before >= step_bytes:
             self._used_bytes_before = used_bytes
@@ -266,7 +266,7 @@ def _wanted_of_workers(stat: StoreStat, least_bytes: int) -> int:
         return 0  # Only another program fills the disk so far, and it would get the space.
     # The worker stays below its watermark, or its history would replace that of the others.
     goal_bytes = stat.watermark_bytes - stat.capacity_bytes // _STEPS_MIN
-    wanted_bytes = max(goal_bytes - stat.room_bytes, least_bytes, 0)
+    wanted_bytes = max(goal_bytes - stat.free_space_bytes, least_bytes, 0)
     # All others give this amount, so a large need is met in several rounds.
     return min(wanted_bytes, stat.slack_bytes)
 

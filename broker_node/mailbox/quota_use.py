@@ -3,8 +3,8 @@
 accounts.py adds what this broker has, and cluster/routing/quota_reports.py what the others have.
 Each broker decides alone, from its own use and the latest reports, so a limit can be exceeded by
 what has not been reported yet. To keep that small, a change is reported at once if it concerns
-connections or mailboxes, or if its bytes are a noticeable part of the remaining room. Other changes
-wait for the next tick. See docs/design/access.md#quotas.
+connections or mailboxes, or if its bytes are a noticeable part of the remaining capacity. Other
+changes wait for the next tick. See docs/design/access.md#quotas.
 """
 
 from __future__ import annotations
@@ -95,20 +95,20 @@ class _Account:
         default_factory=ResourceUse
     )  # `here`, as the other brokers know it
 
-    def room(self, measure: Measure) -> float:
+    def remaining(self, measure: Measure) -> float:
         """Return how much more the account may have, within its own quota and its tenant's.
 
         A higher limit of the user also raises that of its tenant, but only for this user.
         """
         own_limit: float = getattr(self.quota, measure)
-        own_room: float = own_limit - getattr(self.use, measure)
+        own_remaining: float = own_limit - getattr(self.use, measure)
         if self.tenant is None:
-            return own_room
+            return own_remaining
         tenant_limit: float = getattr(self.tenant.quota, measure)
         if tenant_limit == inf:
-            return own_room
-        tenant_room = max(own_limit, tenant_limit) - int(getattr(self.tenant.use, measure))
-        return min(own_room, tenant_room)
+            return own_remaining
+        tenant_remaining = max(own_limit, tenant_limit) - int(getattr(self.tenant.use, measure))
+        return min(own_remaining, tenant_remaining)
 
 
 class QuotaUse:
@@ -127,9 +127,9 @@ class QuotaUse:
         self._unreported: set[_Account] = set()
         self._of_others: dict[str, dict[str, ResourceUse]] = {}  # by broker and account
 
-    def room(self, user: Principal, measure: Measure) -> float:
+    def remaining(self, user: Principal, measure: Measure) -> float:
         """Return how much more the account may have, or `inf` without such a quota."""
-        return self._account(user).room(measure) if user.name else inf
+        return self._account(user).remaining(measure) if user.name else inf
 
     def note(self, user: Principal) -> None:
         """Register a user that may be new to this broker, so that `full` is right about it."""
@@ -143,7 +143,7 @@ class QuotaUse:
             return None
         limit = int(account.quota.bytes)
         use = account.use if account.tenant is None else account.tenant.use
-        return Fill(limit - int(account.room("bytes")), limit, use.unread_bytes)
+        return Fill(limit - int(account.remaining("bytes")), limit, use.unread_bytes)
 
     def has_byte_quota(self, name: str) -> bool:
         """Return whether a known account has a quota of bytes."""
@@ -226,12 +226,12 @@ class QuotaUse:
     def _update_status(self, account: _Account) -> None:
         """Decide whether an account is full or crowded, and whether its report is urgent."""
         name, here, reported = account.user.name, account.here, account.reported
-        room = account.room("bytes")
-        if room <= 0:
+        remaining = account.remaining("bytes")
+        if remaining <= 0:
             self._full[name] = _EXCEEDED
         elif self._full.get(name) == _EXCEEDED:
             del self._full[name]
-        if room < account.quota.bytes * (1 - TRIM_FRACTION):
+        if remaining < account.quota.bytes * (1 - TRIM_FRACTION):
             self.crowded.add(name)
         else:
             self.crowded.discard(name)
@@ -242,7 +242,7 @@ class QuotaUse:
             here.connections != reported.connections or here.mailboxes != reported.mailboxes
         )
         unreported_bytes = abs(here.bytes - reported.bytes)
-        if has_new_counts or unreported_bytes * QUOTA_REPORT_PARTS > room:
+        if has_new_counts or unreported_bytes * QUOTA_REPORT_PARTS > remaining:
             self.on_urgent()
 
     def on_new_terms(self) -> None:

@@ -79,7 +79,7 @@ class RecordedReplies:
         """
         mailboxes, key = self._mailboxes, execution.key
         execution.is_recorded = True
-        if not mailboxes.room.has_storage_overdraft(backend, "", len(reply)):
+        if not mailboxes.capacity.has_storage_overdraft(backend, "", len(reply)):
             return
         nonce = secrets.token_bytes(_NONCE_BYTES)
         content = nonce + AESGCM(execution.secret).encrypt(nonce, reply, None)

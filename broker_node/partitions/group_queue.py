@@ -32,8 +32,8 @@ class GroupQueue:
         """Create the group, so that the mailbox keeps its messages for it from now on."""
         self.partition.groups.create_group(self.mailbox, None, FetchParams(0, self._name))
 
-    def ask_for_room(self) -> None:
-        """Make the waiting consumers fetch again, which tells their room to the mailbox's rules."""
+    def ask_for_capacity(self) -> None:
+        """Make the waiting consumers fetch again, so the mailbox's rules learn their capacity."""
         self.partition.fetcher.end_feed_waits(self.mailbox, self._name)
 
     # --- Reading ----------------------------------------------------------------------------------

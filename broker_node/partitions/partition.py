@@ -175,7 +175,7 @@ class Partition:
         self.uploader = Uploader(self.archiver, host.objects) if host.objects is not None else None
 
         # mailbox/writing/: single messages.
-        self.deleter = MessageDeleter(self.mailboxes, self.archiver, self.fetcher.on_room)
+        self.deleter = MessageDeleter(self.mailboxes, self.archiver, self.fetcher.on_capacity)
         self.retention = Retention(self.mailboxes, self.groups, self.deleter, host.archive_pace)
         self.writer = MessageWriter(self.mailboxes, self.fetcher, self.deleter, self.retention)
         # `MixedSends` serves all partitions, and reaches the writer through a mailbox's backend.

@@ -32,7 +32,7 @@ class WaitingWork(NamedTuple):
 def find_work(partition: Partition, mailbox: Mailbox) -> WaitingWork:
     """Return the groups of a mailbox that need a worker. Raises DATA_DAMAGED.
 
-    A worker that waits for messages counts as awake, even if it has no room for the next one now.
+    A worker that waits for messages counts as awake, even if it cannot take the next one now.
     """
     if pause := mailbox.definition.current_pause(partition.clock):
         return WaitingWork({}, has_workers=bool(pause.until_ms))  # Its end needs no commit.

@@ -49,7 +49,7 @@ class Exclusions:
         previous, row_key = self.get(key), exclusion_key(key)
         if new is None:
             commit.batch.delete(Table.AGENT, row_key)
-        elif previous is not None or self._shares.has_room(new.account):
+        elif previous is not None or self._shares.has_capacity(new.account):
             commit.batch.put(Table.AGENT, row_key, pack(row_key, new))
         else:
             raise error("LIMIT_EXCEEDED", reason=f"{self._shares.used} agents are excluded")

@@ -88,12 +88,12 @@ class _Budget:
 
         The result is "" for repeated texts, and beyond the limits.
         """
-        room = max(self.chars, chars_min)
-        if not isinstance(value, str) or self.strings <= 0 or room <= 0:
+        chars_left = max(self.chars, chars_min)
+        if not isinstance(value, str) or self.strings <= 0 or chars_left <= 0:
             return ""
         self.strings -= 1
         words = _DATA.sub("", value) if len(value) > UNBROKEN_CHARS_MAX else value
-        text = words[: min(LEAF_CHARS_MAX, room)].strip()
+        text = words[: min(LEAF_CHARS_MAX, chars_left)].strip()
         if not text or text in self.seen:
             return ""
         self.seen.add(text)

@@ -101,7 +101,7 @@ class HeldNames:
 
     def stage(self, batch: Batch, key: bytes, hold: Hold) -> None:
         """Hold a name, unless its account has its share of them."""
-        if self._may_store() and self._shares.has_room(hold.account):
+        if self._may_store() and self._shares.has_capacity(hold.account):
             batch.put(Table.AGENT, hold_key(key), pack(hold_key(key), hold))
             self.add(key, hold, hold.since_ms)
 

@@ -228,8 +228,8 @@ class Instances:
         has_instance_id = change.sole_id not in ("", UNNAMED)
         is_program = has_instance_id and (is_older_client or "instance" in body.fields)
         is_active = self._table.registered(agent.name) is agent
-        has_room = is_active and self._table.stopped.has_room(agent.account)
-        if not (is_program and has_room and current.ttl_s and self._may_store()):
+        has_capacity = is_active and self._table.stopped.has_capacity(agent.account)
+        if not (is_program and has_capacity and current.ttl_s and self._may_store()):
             return False
         self._dissolve(change)
         self._table.stop(agent, change.now_ms)

@@ -471,10 +471,10 @@ class Registry:
         now_ms = self.expire(body.name)
         staged = self._staged.get(body.name)
         if staged is None and self.table.registered(body.name) is None:
-            self._check_room(client.account)
+            self._check_capacity(client.account)
         if not (
-            self._pending.has_room(client.account)
-            and self._pending_bytes.has_room(client.account, len(payload))
+            self._pending.has_capacity(client.account)
+            and self._pending_bytes.has_capacity(client.account, len(payload))
         ):
             raise error(
                 "LIMIT_EXCEEDED", reason=f"{len(self._in_progress)} registrations are waiting"
@@ -991,7 +991,7 @@ class Registry:
         At the limit it replaces the oldest card of its account. Otherwise, programs that take a new
         name at each start would use up the places for a week.
         """
-        if not self.table.expired.has_room(card.account):
+        if not self.table.expired.has_capacity(card.account):
             oldest = self.table.oldest_expired(card.account)
             if oldest is None:
                 return False
@@ -1079,11 +1079,13 @@ class Registry:
 
     # --- The current state of a name --------------------------------------------------------------
 
-    def _check_room(self, account: str) -> None:
-        """Raise LIMIT_EXCEEDED if the broker or the account has no room for another agent."""
+    def _check_capacity(self, account: str) -> None:
+        """Raise LIMIT_EXCEEDED if the broker or the account has no capacity for another agent."""
         while True:
             is_full = self.table.shares.used + len(self._staged) >= self._settings.max_agents
-            if not is_full and self.table.shares.has_room(account, 1 + self._pending.of(account)):
+            if not is_full and self.table.shares.has_capacity(
+                account, 1 + self._pending.of(account)
+            ):
                 return
             now_ms = self._clock.wall_ms()
             if self.table.has_due(now_ms):  # An agent whose time is over must not take the place.

@@ -6,7 +6,7 @@
 `standard` gives values the mean 0 and the standard deviation 1, over the session. The square
 prefers a passage with several of the words to many passages with one. An answer often repeats no
 word of its question, and a topic lasts for some turns, so neighbours count. The bonus keeps
-"Thanks!" from taking the room of a statement. `python -m bench.context` measures the formula.
+"Thanks!" from taking the space of a statement. `python -m bench.context` measures the formula.
 
 The functions know a passage only by hashes of its words and by its vector.
 """

@@ -227,7 +227,7 @@ class ContentCache:
         return content
 
     def add(self, block: Block, data: bytes) -> Content:
-        """Keep a content in memory as long as there is room. Raises DATA_DAMAGED."""
+        """Keep a content in memory as long as there is free space. Raises DATA_DAMAGED."""
         content = unpack_content(data, block)
         self._cache[block.digest] = content
         self._bytes += content.memory_bytes

@@ -95,8 +95,8 @@ class Commit(Settling, Protocol):
     def seal(self) -> object:
         """Seal the open batch, because it is full. In an atomic block, seal it at the end."""
 
-    def have_replicas_room(self) -> bool:
-        """Whether the other brokers that must store a change have room for new messages."""
+    def have_replicas_space(self) -> bool:
+        """Whether the other brokers that must store a change have space for new messages."""
 
     def have_replicas_reserve(self) -> bool:
         """Whether these brokers can store a change at least in their disk reserve."""
@@ -315,7 +315,7 @@ class GroupCommit:
         """See `Commit.atomic`. No commit starts in the block, as nothing else runs on the loop."""
         return self._atomic
 
-    def have_replicas_room(self) -> bool:
+    def have_replicas_space(self) -> bool:
         """Return True, because a single store has no replicas."""
         return True
 

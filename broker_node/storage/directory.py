@@ -259,7 +259,7 @@ class CommitCounter:
     """
 
     def __init__(self, directory: Path, journal: int) -> None:
-        """Create the file. If the disk has no room for it, the counter is only in memory."""
+        """Create the file. If the disk has no space for it, the counter is only in memory."""
         self._journal = journal
         try:
             with open(

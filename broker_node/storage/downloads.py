@@ -53,7 +53,7 @@ class Downloads:
         """Download the content of a block for this account."""
         download = self._downloads.get(block.object) or _Download(block)
         if account not in download.waiting:
-            if not self._places.has_room(account):
+            if not self._places.has_capacity(account):
                 reason = "too many archived messages are being read, retry"
                 done(error("UNAVAILABLE", reason=reason))
                 return

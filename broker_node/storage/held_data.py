@@ -20,7 +20,7 @@ from typing import BinaryIO, Final, NoReturn
 
 import lmdb
 
-from broker_node.storage.backup_room import ask_for_more_room
+from broker_node.storage.backup_space import ask_for_more_space
 from broker_node.storage.directory import make_directory, read_reserve
 from broker_node.storage.findings import Finding
 from broker_node.storage.format import COMMIT_KEY, KEY_BYTES_MAX
@@ -281,7 +281,7 @@ class HeldData:
             self._harmless_file_bytes = file_bytes
         elif file_bytes - self._harmless_file_bytes >= _RESERVE_GROWTH_BYTES:
             advice = "Back up under less load, or to a faster target, as with --stage-dir"
-            if self.is_broker and ask_for_more_room(self.directory):
+            if self.is_broker and ask_for_more_space(self.directory):
                 advice = "Try again later: its history will leave more room for backups"
             raise error(
                 "STORAGE_FAILED",

@@ -163,7 +163,7 @@ class Batch:
 class StoreStat:
     """The sizes of a store and its disk, in bytes (docs/design/storage.md#disk-space).
 
-    `writable` is False while there is no room above the disk reserve: new data is then rejected,
+    `writable` is False while there is no space above the disk reserve: new data is then rejected,
     and deletions are accepted. It stays False after the store has `failed`.
     """
 
@@ -178,7 +178,7 @@ class StoreStat:
     # wait for a checkpoint. With more of them, it is writable whatever the disk has left.
     slack_bytes: int = 0
     unusable_bytes: int = 0  # free inside the file, but LMDB has grown the file instead
-    backup_fraction: float = 0.0  # of the capacity: the room that backups need (backup_room.py)
+    backup_fraction: float = 0.0  # of the capacity: the space that backups need (backup_space.py)
 
     @property
     def reusable_bytes(self) -> int:
@@ -186,25 +186,25 @@ class StoreStat:
         return max(self.file_bytes - self.used_bytes - self.unusable_bytes, 0)
 
     @property
-    def room_bytes(self) -> int:
-        """The room for new data: on the disk above the reserve, and inside the file."""
+    def free_space_bytes(self) -> int:
+        """The free space for new data: on the disk above the reserve, and inside the file."""
         return max(self.disk_free_bytes - self.reserve_bytes, 0) + self.reusable_bytes
 
     @property
     def capacity_bytes(self) -> int:
         """How much the store could hold, beside the present files of other programs."""
-        return self.used_bytes + self.room_bytes
+        return self.used_bytes + self.free_space_bytes
 
     @property
-    def safe_room_bytes(self) -> int:
-        """The room with which the store is writable, and stays so for a moment."""
+    def safe_space_bytes(self) -> int:
+        """The free space with which the store is writable, and stays so for a moment."""
         return self.slack_bytes * 3 // 2
 
     @property
     def watermark_bytes(self) -> int:
-        """The room below which history is deleted to make way for new data."""
+        """The free space below which history is deleted to make way for new data."""
         fraction = max(DISK_WATERMARK_FRACTION, self.backup_fraction)
-        return self.safe_room_bytes + int(fraction * self.capacity_bytes)
+        return self.safe_space_bytes + int(fraction * self.capacity_bytes)
 
     @property
     def reserve_left(self) -> float:

@@ -381,7 +381,7 @@ class Journal:
         self._is_after_transaction = False
         self._written_bytes += _COMMIT_BYTES + 2 * len(record)
         while (position := self._position_for(len(record))) is None:
-            self._make_room()
+            self._make_space()
 
         # If the thread has synced the data file, its header shares the sync of this record.
         finished = None
@@ -407,7 +407,7 @@ class Journal:
         if finished is not None:
             self._adopt_checkpoint(finished)
 
-    def _make_room(self) -> None:
+    def _make_space(self) -> None:
         """Free a part of the full ring by waiting for a checkpoint, and grow it if possible."""
         self._apply()
         if self._running is not None and self._ring_bytes < self._ring_limit():
@@ -429,7 +429,7 @@ class Journal:
         return bytes(size)
 
     def undo(self) -> None:
-        """Remove the last commit, because its write has failed or LMDB has no room for it."""
+        """Remove the last commit, because its write has failed or LMDB has no space for it."""
         self.commit -= 1
         self._position = self._last_position
         os.pwrite(self._fd, bytes(_FRAME.size), _RING_START + self._position % self._ring_bytes)

@@ -8,12 +8,12 @@ enough for one transaction of LMDB. To *apply* them means to write this transact
 on a thread (spread_write.py). LMDB itself syncs nothing, so the first start after a crash repeats
 the last commits. Only tests that need to lose data use `sync=False`, which has no journal.
 
-Room. A commit must not be acknowledged if LMDB could not store it later. So the store reserves room
-for all recent changes, both in the file and in the map. If it cannot, the commit waits for its own
-transaction, and is removed from the journal if that fails.
+Disk space. A commit must not be acknowledged if LMDB could not store it later. So the store
+reserves space for all recent changes, both in the file and in the map. If it cannot, the commit
+waits for its own transaction, and is removed from the journal if that fails.
 
 Failures. A failed commit changes nothing. The error is STORAGE_FULL when the disk or the map had no
-room. Any other error, above all a failed fsync, ends the store: it is unknown whether the kernel
+space. Any other error, above all a failed fsync, ends the store: it is unknown whether the kernel
 still has the pages that it could not write, so a later success would prove nothing.
 
 A full disk reports EIO or ENOSPC, so the error alone does not identify it. Therefore the file has
@@ -82,7 +82,7 @@ from mq9.lmdb_format.lmdb_file import DATA_FILE, DISK_FULL_ERRNOS, Ballast, chec
 
 log = logging.getLogger("mq9.storage")
 
-# Room for the pages that LMDB writes besides rows: the roots and the free list.
+# Space for the pages that LMDB writes besides rows: the roots and the free list.
 _TRANSACTION_OVERHEAD_BYTES: Final = 1024 * 1024
 # Small commits skip `_prepare_commit` until they add up to this size, which saves its checks.
 _UNCHECKED_BYTES: Final = 8 * 1024
@@ -142,17 +142,17 @@ class LmdbStore:
         self._closed = False
         self._counted_pages = -1, 0  # a cache: id of a transaction, pages with rows after it
 
-        # Room on the disk
+        # Disk space
         self.backup_fraction = 0.0  # The owner sets it; see `StoreStat`.
-        self._room_bytes = 0  # Room is reserved for so many bytes of recent changes.
-        self._recent_limit_bytes = 0  # So many may wait for LMDB. `_reserve_room` sets it.
+        self._reserved_bytes = 0  # Space is reserved for so many bytes of recent changes.
+        self._recent_limit_bytes = 0  # So many may wait for LMDB. `_reserve_space` sets it.
         self._is_writable = True  # the result of the last `stat`
         self._last_stat = StoreStat(0, 0, 0, 0, writable=False)
         # After STORAGE_FULL, the store is not writable until more bytes than this are free.
         self._free_bytes_needed = 0
         # The growth of the file into the reserve although it had free pages: see `_on_growth`.
         self._needless_growth_bytes = 0
-        self._unusable_bytes = 0  # the free pages that do not count as room for this reason
+        self._unusable_bytes = 0  # the free pages that do not count as free space for this reason
         self._used_when_unusable = 0  # the size of the rows when these pages stopped counting
         # Batches up to this size are accepted on a full disk.
         self._small_bytes = max(ballast_bytes, _TRANSACTION_OVERHEAD_BYTES) // 256
@@ -187,7 +187,7 @@ class LmdbStore:
         self._lock.mark(b"serving", self._progress(), sync=sync)
 
     def _ballast_limit(self) -> int:
-        """Return the largest ballast for this disk. A small one must keep most room for data."""
+        """Return the largest ballast for this disk. A small one must keep most space for data."""
         disk = os.statvfs(self.directory)
         above_reserve = disk.f_blocks * disk.f_frsize - self._reserve_of(disk)
         return max(int(limits.BALLAST_FRACTION * above_reserve), _TRANSACTION_OVERHEAD_BYTES)
@@ -374,7 +374,7 @@ class LmdbStore:
     # --- Writing ----------------------------------------------------------------------------------
 
     def commit(self, batch: Batch) -> None:
-        """See `Store.commit`. The steps are: reserve room, write the journal, show the changes."""
+        """See `Store.commit`. The steps are: reserve space, write the journal, show the changes."""
         if self._failure is not None:
             raise self._failure
         if not batch.bytes_staged:
@@ -449,7 +449,7 @@ class LmdbStore:
         self._write_s = inf  # the next load may be different
 
     def _prepare_commit(self, batch: Batch) -> bool:
-        """Reserve room for a batch, and begin, continue or end a transaction for earlier commits.
+        """Reserve space for a batch, and begin, continue or end a transaction for earlier commits.
 
         Returns whether the batch may wait in memory. If not, LMDB has all earlier commits, so that
         a failure of the batch's own transaction concerns no other commit.
@@ -462,11 +462,12 @@ class LmdbStore:
         elif spread.has_ended or len(spread.later) > limits.RECENT_ROWS_MAX:
             self._end_transaction()
         if is_due:
-            self._room_bytes = 0  # Reserve again: the commits during the transaction need room too.
+            # Reserve again: the commits during the transaction need space too.
+            self._reserved_bytes = 0
 
         self._trim()
-        has_room = self._reserve_room(batch)
-        if not has_room or journal is None or batch.bytes_staged > self._recent_limit_bytes:
+        has_capacity = self._reserve_space(batch)
+        if not has_capacity or journal is None or batch.bytes_staged > self._recent_limit_bytes:
             self._apply()
             return False
 
@@ -481,7 +482,7 @@ class LmdbStore:
         if self._spread is not None:
             self._spread.allow(batch.bytes_staged)
         else:
-            allowed_bytes = min(self._room_bytes, self._recent_limit_bytes)
+            allowed_bytes = min(self._reserved_bytes, self._recent_limit_bytes)
             left_bytes = allowed_bytes - self._recent.bytes_staged - batch.bytes_staged
             self._unchecked_bytes = min(left_bytes, _UNCHECKED_BYTES)
         return True
@@ -507,13 +508,16 @@ class LmdbStore:
         """Return how many bytes LMDB may need for the recent changes and `more_bytes` of others."""
         return 2 * (self._recent.bytes_staged + more_bytes) + _TRANSACTION_OVERHEAD_BYTES
 
-    def _reserve_room(self, batch: Batch) -> bool:
-        """Reserve room in the file and in the map, for the batch and the commits that follow it.
+    def _reserve_space(self, batch: Batch) -> bool:
+        """Reserve space in the file and in the map, for the batch and the commits that follow it.
 
-        Returns False if the room is not certain: LMDB must then write the changes at once. Raises
+        Returns False if the space is not certain: LMDB must then write the changes at once. Raises
         STORAGE_FULL for a large batch on a full disk.
         """
-        if self._recent.bytes_staged + batch.bytes_staged <= self._room_bytes and self._is_writable:
+        if (
+            self._recent.bytes_staged + batch.bytes_staged <= self._reserved_bytes
+            and self._is_writable
+        ):
             return True
         if self._spread is not None:  # The file and the map must not change while it writes.
             self._end_transaction()
@@ -539,16 +543,18 @@ class LmdbStore:
         if self._map_bytes - used < limits.MAP_RESERVE_BYTES + needed:
             self._grow(used + limits.MAP_RESERVE_BYTES + needed)
 
-        has_disk_room = self._is_writable and not self._ballast.starved
-        has_map_room = self._map_bytes - used > needed
-        if not (has_disk_room and has_map_room):
-            self._room_bytes = 0
+        has_disk_space = self._is_writable and not self._ballast.starved
+        has_map_space = self._map_bytes - used > needed
+        if not (has_disk_space and has_map_space):
+            self._reserved_bytes = 0
             return False
-        self._room_bytes = self._recent.bytes_staged + batch.bytes_staged + self._recent_limit_bytes
+        self._reserved_bytes = (
+            self._recent.bytes_staged + batch.bytes_staged + self._recent_limit_bytes
+        )
         return True
 
     def _reserve_for_holes(self, disk: os.statvfs_result, needed_bytes: int) -> bool:
-        """Prepare writes into the holes of a sparse file. Return whether the disk has room."""
+        """Prepare writes into the holes of a sparse file. Return whether the disk has space."""
         free_bytes = disk.f_bavail * disk.f_frsize
         is_full = free_bytes < needed_bytes
         if is_full:
@@ -609,7 +615,7 @@ class LmdbStore:
             # A read that began before the transaction ended still needs the old recent changes.
             with self._map_lock:
                 self._recent = RecentChanges() if spread is None else spread.later
-            self._room_bytes = self._unchecked_bytes = 0
+            self._reserved_bytes = self._unchecked_bytes = 0
             if self._journal is not None:
                 self._journal.on_applied(self._end_bytes() - self._expected_bytes)
                 self._lock.advance(self._progress())
@@ -620,7 +626,7 @@ class LmdbStore:
 
         A store with enough of them is writable also in the reserve, because it need not grow. But
         a large value needs adjacent pages, and a backup keeps all free pages in use. If the file
-        keeps growing, its present free pages stop counting as room, or it would take the reserve.
+        keeps growing, its present free pages stop counting as space, or it would take the reserve.
         """
         stat = self._last_stat
         deep_in_reserve = (1 - limits.FOLLOWER_RESERVE_FRACTION) * stat.reserve_bytes
@@ -737,7 +743,7 @@ class LmdbStore:
         return self._failure
 
     def _classify_failure(self, failure: OSError | lmdb.Error, needed_bytes: int) -> Mq9Error:
-        """Return STORAGE_FULL if the disk had no room. Otherwise end the store: STORAGE_FAILED."""
+        """Return STORAGE_FULL if the disk had no space. Otherwise end the store: STORAGE_FAILED."""
         is_corruption = isinstance(failure, (lmdb.PanicError, *CORRUPTION_ERRORS))
         code = failure.errno if isinstance(failure, OSError) else getattr(failure, "code", 0)
         disk = os.statvfs(self.directory)
@@ -803,11 +809,11 @@ class LmdbStore:
         if is_above_reserve:
             self._needless_growth_bytes = 0
 
-        has_room_on_disk = is_above_reserve and not is_starved
-        has_room_in_file = free_in_file - self._unusable_bytes >= self._slack_bytes
-        has_room = has_room_on_disk or has_room_in_file
+        has_space_on_disk = is_above_reserve and not is_starved
+        has_space_in_file = free_in_file - self._unusable_bytes >= self._slack_bytes
+        has_capacity = has_space_on_disk or has_space_in_file
         failed = self._failure is not None
-        self._is_writable = has_room and not self._free_bytes_needed and not failed
+        self._is_writable = has_capacity and not self._free_bytes_needed and not failed
         self._last_stat = StoreStat(
             used,
             file_bytes,
@@ -820,7 +826,9 @@ class LmdbStore:
             unusable_bytes=self._unusable_bytes,
             backup_fraction=self.backup_fraction,
         )
-        self._is_below_watermark = self._last_stat.room_bytes < self._last_stat.watermark_bytes
+        self._is_below_watermark = (
+            self._last_stat.free_space_bytes < self._last_stat.watermark_bytes
+        )
         return self._last_stat
 
     def _reserve_of(self, disk: os.statvfs_result) -> int:

@@ -134,9 +134,9 @@ class MemoryStore:
         """
         self._charges[mailbox] = self._new_charges[mailbox_key] = _Charge(mailbox, account)
 
-    def has_room(self, account: str, size: int) -> bool:
+    def has_capacity(self, account: str, size: int) -> bool:
         """Whether the account may store so many bytes more."""
-        return self._budget.shares.has_room(account, size)
+        return self._budget.shares.has_capacity(account, size)
 
     def _growth(self, batch: Batch) -> dict[_Charge, int]:
         """Return how many bytes the batch adds for each payer; negative if it removes more."""

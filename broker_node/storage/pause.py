@@ -98,7 +98,7 @@ class BackupPauses:
 
     def _on_paused(self) -> None:
         self._store.flush()
-        # Without room, the flush may have failed. With no reply, the backup reads the journal.
+        # Without space, the flush may have failed. With no reply, the backup reads the journal.
         if self._store.stat().writable:
             self._reply(_PAUSED)
 

@@ -39,7 +39,7 @@ from mq9.lmdb_format.lmdb_file import DATA_FILE, write_meta_pages
 
 log = logging.getLogger("mq9.storage")
 
-_MAP_BYTES_PER_BYTE: Final = 16  # the room in the map for each byte of the repeated commits
+_MAP_BYTES_PER_BYTE: Final = 16  # the space in the map for each byte of the repeated commits
 
 
 def complete_data_file(lock: DirectoryLock, crash: CrashMarker, *, is_server: bool) -> None:

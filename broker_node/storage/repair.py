@@ -82,11 +82,11 @@ def accept_loss(
         found = examine(directory)
         folder = _new_folder(directory)
         # The newer states in the data file may contain lost messages, and the recovery overwrites
-        # them. So the only copy of the data is saved first, if the disk has room for it.
+        # them. So the only copy of the data is saved first, if the disk has space for it.
         free_bytes = shutil.disk_usage(directory).free
-        has_room = free_bytes > (directory / DATA_FILE).stat().st_size + DISK_RESERVE_BYTES
+        has_capacity = free_bytes > (directory / DATA_FILE).stat().st_size + DISK_RESERVE_BYTES
         saved_names = [JOURNAL_FILE]
-        if has_room and id_owners is not None:
+        if has_capacity and id_owners is not None:
             saved_names.append(DATA_FILE)
         _copy(directory, folder, saved_names)
         if found.checkpoint is not None:

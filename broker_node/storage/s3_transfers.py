@@ -59,9 +59,9 @@ class StreamUpload:
     def write(self, data: bytes) -> None:
         """Append to the object, and wait if the store is behind."""
         # Some stores need all parts but the last one to have the same size.
-        while len(data) > (room := self._part_bytes - len(self._part)):
-            self._part += data[:room]
-            data = data[room:]
+        while len(data) > (bytes_left := self._part_bytes - len(self._part)):
+            self._part += data[:bytes_left]
+            data = data[bytes_left:]
             self._end_part()
         self._part += data
 

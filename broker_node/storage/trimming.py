@@ -62,7 +62,7 @@ def kept_bytes(stat: StoreStat) -> int:
     """Return the free space that a trimmed file keeps. In the reserve, it stays writable by it."""
     least_bytes = stat.slack_bytes // 2
     free_after_bytes = stat.disk_free_bytes + stat.file_bytes - stat.used_bytes - least_bytes
-    return least_bytes if free_after_bytes >= stat.reserve_bytes else stat.safe_room_bytes
+    return least_bytes if free_after_bytes >= stat.reserve_bytes else stat.safe_space_bytes
 
 
 class Trimmer:

@@ -9,7 +9,7 @@ kinds exist:
   consumer group with that name, and sends each message to one subscription of the group.
 
 A client gets more messages only when its socket has accepted the earlier ones (`is_ready`).
-`client_writable` reports that a full socket has room again.
+`client_writable` reports that a full socket has capacity again.
 
 Steps of a message in a queue group
 ===================================
@@ -108,7 +108,7 @@ class PushSubscription:
     # plain: the last message that was delivered, by tier
     after: list[int] = field(default_factory=lambda: [0] * TIERS)
     claimed_bytes: int = 0  # of messages that are claimed and not delivered
-    # durable claims that wait until the socket has room
+    # durable claims that wait until the socket has capacity
     undelivered: deque[Claim] = field(default_factory=deque)
     # delivered: (offset of the message's end, delivery)
     unflushed: deque[tuple[int, Delivery]] = field(default_factory=deque)
@@ -317,7 +317,7 @@ class PushDispatcher:
         if push.mailbox_id != mailbox.id:
             push.mailbox_id = mailbox.id
             push.after = [0] * TIERS
-        room, budget = PUSH_WINDOW_MESSAGES, PUSH_WINDOW_BYTES
+        messages_left, budget = PUSH_WINDOW_MESSAGES, PUSH_WINDOW_BYTES
         for tier in range(TIERS):
             if not push.tiers >> tier & 1:
                 continue
@@ -329,11 +329,11 @@ class PushDispatcher:
                 push.after[tier] = msg_id
                 if message is not None:
                     push.deliver(mailbox, Fetched(tier, msg_id, message, 1))
-                room -= 1
+                messages_left -= 1
                 budget -= size
                 if push.is_closed:
                     return False
-                if room <= 0 or budget <= 0:
+                if messages_left <= 0 or budget <= 0:
                     # Other subscriptions have their turn. After a full socket, `client_writable`
                     # continues.
                     self.fetcher.wake(mailbox)

@@ -170,7 +170,7 @@ class Ballast:
         self._fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         self.size = size_bytes
         self._allocated = 0  # bytes of the file known to be allocated
-        self.starved = False  # True while the disk has no room for the whole ballast
+        self.starved = False  # True while the disk has no space for the whole ballast
 
     def top_up(self, used_bytes: int, needed_bytes: int, spare_bytes: int | None = None) -> None:
         """Allocate space before a commit that may write `needed_bytes`.

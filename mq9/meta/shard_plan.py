@@ -115,7 +115,7 @@ class _Load:
         """Return a broker's excess in units of its tolerance: from -1 to 1 if it is balanced."""
         return self.excess[name] / self.tolerance[name]
 
-    def has_room(self, name: str, size: int) -> bool:
+    def has_capacity(self, name: str, size: int) -> bool:
         return self.excess[name] + size <= self.tolerance[name]
 
     def gain(self, giver: str, taker: str, size: int) -> float:
@@ -314,7 +314,7 @@ class _Draft:
                 name
                 for each in similar
                 for name in each.replicas
-                if self._held.has_room(name, len(piece.slots))
+                if self._held.has_capacity(name, len(piece.slots))
             ]
         return ranked + sorted(self._zones, key=self._held.relative)
 

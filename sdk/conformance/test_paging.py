@@ -20,7 +20,7 @@ __all__ = ["broker"]  # a fixture
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(120, func_only=True)]
 
 TIME_MS = 1_700_000_000_000
-LARGE_IDS = list(range(1, 21))  # A reply has room for eight of these messages.
+LARGE_IDS = list(range(1, 21))  # A reply has space for eight of these messages.
 
 
 async def take(loop: Any, count: int) -> list[int]:
@@ -106,7 +106,7 @@ async def test_loop_follows_a_later_end(
 class SparseMailbox:
     """Answers for a mailbox in which few messages have the wanted tag.
 
-    A reply has room for three. The first message is older, and all others have the same time.
+    A reply has space for three. The first message is older, and all others have the same time.
     """
 
     IDS = (1, 2, 3, 4, 5, 6, 7, 8, 250_000, 250_001, 250_002, 250_003, 600_000)

@@ -178,7 +178,7 @@ def test_conditions_of_a_grant_hold_on_every_way(connect: Connect) -> None:
 
 
 def test_archive_needs_the_grant_to_manage(connect: Connect) -> None:
-    """The mailbox would never remove them to make room. Its owner token is enough."""
+    """The mailbox would never remove them to make space. Its owner token is enough."""
     eve, boss = connect(
         "eve may send, receive jobs", "eve may send, manage own", "eve may manage $mailboxes"
     )

@@ -20,7 +20,7 @@ from broker_node.storage.archive import Block
 from broker_node.storage.downloads import Downloads
 from broker_node.storage.memory_store import MemoryStore
 from mq9.access.principal import Identity, Principal
-from mq9.common.base.shares import Shares, has_room
+from mq9.common.base.shares import Shares, has_capacity
 from mq9.common.config.limits import SCAN_ROWS, TURN_S, WAITERS_PER_CONNECTION_MAX
 from mq9.errors import Mq9Error, NotLoaded
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
@@ -45,7 +45,7 @@ def connect(broker: InProcessBroker, account: str) -> InProcessClient:
 
 
 def take_all(shares: Shares, account: str) -> int:
-    while shares.has_room(account):
+    while shares.has_capacity(account):
         shares.add(account)
     return shares.of(account)
 
@@ -62,7 +62,7 @@ def test_each_user_gets_most_of_what_the_others_leave() -> None:
 def test_places_without_a_counter_have_the_same_shares() -> None:
     owners: list[str] = []
     for account in "abcd":
-        while has_room(account, 1000, len(owners), owners):
+        while has_capacity(account, 1000, len(owners), owners):
             owners.append(account)
     assert [owners.count(account) for account in "abcd"] == [900, 90, 9, 1]
 

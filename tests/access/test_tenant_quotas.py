@@ -137,23 +137,25 @@ def test_mailboxes_count_once_when_their_broker_fails() -> None:
         for address in addresses:
             good(client.command("MAILBOX.CREATE", {"name": address}))
 
-        def rooms(names: str) -> list[float]:
+        def remaining(names: str) -> list[float]:
             cluster.advance(1)
-            return [cluster[name].broker.accounts.quotas.room(anna, "mailboxes") for name in names]
+            return [
+                cluster[name].broker.accounts.quotas.remaining(anna, "mailboxes") for name in names
+            ]
 
-        assert rooms("abc") == [9, 9, 9], "older brokers get no notice"
+        assert remaining("abc") == [9, 9, 9], "older brokers get no notice"
         for name in "abc":
             cluster[name].feature_level = CLUSTER_QUOTAS
-        assert rooms("abc") == [7, 7, 7]
+        assert remaining("abc") == [7, 7, 7]
         for name in "ab":
             cluster.network.cut(name, "c")
             cluster.network.cut("c", name)
-        assert rooms("ab") == [7, 7]
+        assert remaining("ab") == [7, 7]
         for slot in [slot for slot, (name, _) in cluster.leaders.items() if name == "c"]:
             cluster.move(slot, "b")
-        assert rooms("ab") == [7, 7]
+        assert remaining("ab") == [7, 7]
         cluster.network.connect_all()
-        assert rooms("abc") == [7, 7, 7]
+        assert remaining("abc") == [7, 7, 7]
         for address in addresses:
             good(client.command(f"MAILBOX.REMOVE.{address}"))
-        assert rooms("abc") == [10, 10, 10]
+        assert remaining("abc") == [10, 10, 10]

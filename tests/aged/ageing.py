@@ -76,7 +76,7 @@ async def _write_messages(cluster: AgedCluster) -> None:
 
 
 def fill_with_history(cluster: AgedCluster) -> None:
-    """Send and acknowledge messages until every leader deletes history to make room."""
+    """Send and acknowledge messages until every leader deletes history to make space."""
     before = cluster.metric(_RECLAIMED)
 
     async def fill() -> None:

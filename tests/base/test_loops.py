@@ -197,9 +197,9 @@ sends = st.builds(
 )
 @example([Publish(b"a", b"", b"", b"x")] * 3, 0, 70)
 def test_c_counts_the_same_plain_messages(
-    run: list[Publish], position: int, room_bytes: int
+    run: list[Publish], position: int, bytes_left: int
 ) -> None:
-    arguments = run, min(position, len(run)), room_bytes
+    arguments = run, min(position, len(run)), bytes_left
     assert c_loops.count_plain(*arguments) == python_loops.count_plain(*arguments)
 
 
@@ -318,13 +318,15 @@ def test_c_divides_runs_in_the_same_way() -> None:
     start = [Publish(name, b"r", HEADER, b"x") for name in (b"a", b"b", b"d")]
     blocks = (*USUAL_HEADERS, *[b"NATS/1.0\r\n%b\r\n\r\n" % lines for lines in OTHER_LINES])
     tables: tuple[list[int], ...] = [], [0], [0, 0, 2, 2], [-1, 1, 2, 3]
-    for name, header, shards, room in product((*routes, b"new"), blocks, tables, (89, 90, 9999)):
+    for name, header, shards, capacity in product(
+        (*routes, b"new"), blocks, tables, (89, 90, 9999)
+    ):
         arguments = (
             [*start, Publish(name, b"", header, b""), *start],
             (routes.get, True),
             shards,
             2,
-            room,
+            capacity,
         )
         assert c_loops.divide_sends(*arguments) == python_loops.divide_sends(*arguments)
 

@@ -130,7 +130,7 @@ def test_silent_connections_of_a_network_replace_each_other() -> None:
     ] * PREAUTH_CONNECTIONS_PER_NETWORK_MAX
 
 
-def test_closing_connection_makes_room_for_a_new_one(host: Host) -> None:
+def test_closing_connection_makes_space_for_a_new_one(host: Host) -> None:
     hosted = host(max_connections=1)
     lingering = hosted.raw()
     lingering.send(b"BAD\r\n")

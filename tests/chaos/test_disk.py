@@ -140,7 +140,7 @@ def test_server_recovers_when_full_disk_gets_free_space(
 
 
 @pytest.mark.slow
-def test_deletes_make_room_on_disk_filled_by_mailbox(
+def test_deletes_make_space_on_disk_filled_by_mailbox(
     small_disk: Path, start_server: MakeServer
 ) -> None:
     server = start_server(data_dir=str(small_disk / "data"))

@@ -485,7 +485,7 @@ async def test_watch_of_new_messages_misses_none(client: mq9.Client, box: mq9.Ma
     assert seen == list(range(4, 54))
 
 
-async def test_watch_reports_messages_that_made_room(
+async def test_watch_reports_messages_that_made_space(
     client: mq9.Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     box = await client.mailbox_create(retention="until_acked")

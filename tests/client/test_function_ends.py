@@ -238,7 +238,7 @@ async def test_two_tasks_that_fetch_the_same_messages(
 
 
 class FullBroker:
-    """Rejects the first requests because it has no room."""
+    """Rejects the first requests because it has no capacity."""
 
     timeout_s = 5.0
 
@@ -263,7 +263,7 @@ class FullBroker:
 
 
 @pytest.mark.parametrize("code", ["MAILBOX_FULL", "STORAGE_FULL", "INTERNAL"])
-async def test_finished_function_waits_for_room(code: str) -> None:
+async def test_finished_function_waits_for_capacity(code: str) -> None:
     """Its work is not repeated. But while it runs, the function gets the error, and can decide itself."""
     lease = Lease("box", "g", 30, lambda *_: None)
     message = mq9.Message(1, b"go", mq9.Priority.NORMAL, 0, task="box/t", attempt=1)

@@ -47,7 +47,7 @@ SERVE_S = 90
 
 
 class Disk(MemoryStore):
-    """As with the ballast of the real store, only messages need room. `other_bytes` belong to another program."""
+    """As with the ballast of the real store, only messages need space. `other_bytes` belong to another program."""
 
     def __init__(self, size_bytes: int) -> None:
         super().__init__()
@@ -87,9 +87,9 @@ class FullDiskSimulation(Simulation):
     sizes: dict[str, int] | None = None
 
     def __post_init__(self) -> None:
-        self._sent_rooms: dict[Link, peer.Room] = {}
+        self._sent_levels: dict[Link, peer.Room] = {}
         super().__post_init__()
-        self._send_rooms()
+        self._send_space_levels()
 
     def new_store(self, name: str) -> Store:
         return Disk(self.sizes[name] if self.sizes else self.random.choice(SIZES))
@@ -97,22 +97,23 @@ class FullDiskSimulation(Simulation):
     def disk(self, name: str) -> Disk:
         return cast("Disk", self.stores[name])
 
-    def _send_rooms(self) -> None:
+    def _send_space_levels(self) -> None:
         """As `PeerStatuses` does."""
         ends = [end for link in self.links.values() for end in (link, link.other)]
-        rooms = {
-            end: end.owner.replicator.rooms.get(end.owner.name, peer.ENOUGH_ROOM) for end in ends
+        space_levels = {
+            end: end.owner.replicator.space_levels.get(end.owner.name, peer.ENOUGH_ROOM)
+            for end in ends
         }
-        for end, room in rooms.items():
-            if room != self._sent_rooms.get(end):
-                self.count(peer.Room.Name(room))
-                end.send("standings", peer.Standing(room=room))
-        self._sent_rooms = rooms
-        self.at(self.now_s + 0.1, self._send_rooms)
+        for end, space_level in space_levels.items():
+            if space_level != self._sent_levels.get(end):
+                self.count(peer.Room.Name(space_level))
+                end.send("standings", peer.Standing(room=space_level))
+        self._sent_levels = space_levels
+        self.at(self.now_s + 0.1, self._send_space_levels)
 
     def accepts_messages(self, broker: Broker, slot: int) -> bool:
         is_accepted = (
-            broker.store.stat().writable and broker.partitions[slot].commit.have_replicas_room()
+            broker.store.stat().writable and broker.partitions[slot].commit.have_replicas_space()
         )
         if not is_accepted:
             self.count("refused")
@@ -168,7 +169,7 @@ class FullDiskSimulation(Simulation):
 
 
 class MachineDisk(SharedDisk):
-    """As in `Disk`, only messages need room."""
+    """As in `Disk`, only messages need space."""
 
     hard_floor_bytes = DISK_HARD_FLOOR_FRACTION * RESERVE_BYTES
     was_filled = False  # another program has taken space from the reserve, and still has it
@@ -208,7 +209,7 @@ class DiskSpaceSimulation(FullDiskSimulation):
         self.spaces: dict[Broker, DiskSpace] = {}
         self.open_tasks: set[bytes] = set()  # messages that must stay
         super().__post_init__()
-        self._keep_room()
+        self._keep_free_space()
 
     def new_store(self, name: str) -> Store:
         size_bytes = self.sizes[name] if self.sizes else self.random.choice(SHARED_SIZES)
@@ -229,7 +230,7 @@ class DiskSpaceSimulation(FullDiskSimulation):
 
     # --- The brokers ------------------------------------------------------------------------------
 
-    def _keep_room(self) -> None:
+    def _keep_free_space(self) -> None:
         """As `Housekeeping` and `PeerStatuses` do."""
         for broker in self.brokers.values():
             space = self.space_of(broker)
@@ -242,7 +243,7 @@ class DiskSpaceSimulation(FullDiskSimulation):
             if broker.session.lease_holds() and self.now_s >= broker.busy_until_s:
                 self._count_and_delete(broker, space)
                 self._hand_over_if_full(broker)
-        self.at(self.now_s + ROUND_S, self._keep_room)
+        self.at(self.now_s + ROUND_S, self._keep_free_space)
 
     def _count_and_delete(self, broker: Broker, space: DiskSpace) -> None:
         """As partitions/history/ does."""
@@ -272,9 +273,9 @@ class DiskSpaceSimulation(FullDiskSimulation):
             return
         for slot in list(broker.replicator.leaders):
             known = self.view.slots[slot]
-            with_room = [name for name in known.isr if self.stores[name].stat().writable]
-            if known.primary == broker.name and len(with_room) >= self.min_in_sync:
-                self.transfer(slot, with_room[0])
+            with_space = [name for name in known.isr if self.stores[name].stat().writable]
+            if known.primary == broker.name and len(with_space) >= self.min_in_sync:
+                self.transfer(slot, with_space[0])
 
     # --- Clients and other programs ---------------------------------------------------------------
 

@@ -41,7 +41,7 @@ WIDTH = 4
 JOBS_S = 300  # all jobs of a step end in this time
 # the same for a new broker to get data from full ones, and for a full leader to give its shards
 # away
-ROOM_S = 60
+SPACE_S = 60
 UNLISTED_S = 15  # the list lacks a merge that no obstacle delays
 BUSY_CHANCE = 0.3  # of a schedule
 COPY_RATES = (0, 0, 1500)  # bytes per second
@@ -49,12 +49,12 @@ STEP_S = 0.5  # between two writes
 
 
 class Clients:
-    """For `HandOvers`, the partition of a shard. Its idempotency ids are sorted at once, if there is room."""
+    """For `HandOvers`, the partition of a shard. Its idempotency ids are sorted at once, if there is free space."""
 
     def __init__(self, world: JobSimulation, broker: Broker, slot: int) -> None:
         self.durable = self
         self.is_writable = (
-            broker.store.stat().writable and broker.partitions[slot].commit.have_replicas_room()
+            broker.store.stat().writable and broker.partitions[slot].commit.have_replicas_space()
         )
         self._broker = broker
         self._busy = world.busy
@@ -266,19 +266,19 @@ class JobSimulation(LinkSpeeds, FullDiskSimulation):
         self.start(name)
 
     def join_full_cluster(self, name: str) -> None:
-        """No split is possible, until the operator makes room."""
+        """No split is possible, until the operator makes space."""
         self._fill(*(each for each in NODES if each != name))
         self.join(name)
         self.wait_for(
             f"{name} gets data",
             lambda: any(name in slot.isr for slot in self.view.shards()),
-            ROOM_S,
+            SPACE_S,
             has_faults=False,
         )
         self._fill()
 
     def fill_leader(self, name: str) -> None:
-        def have_all_room() -> bool:
+        def have_all_space() -> bool:
             served = [
                 (broker, slot) for broker in self.brokers.values() for slot in broker.partitions
             ]
@@ -287,16 +287,16 @@ class JobSimulation(LinkSpeeds, FullDiskSimulation):
             )
 
         self._fill(name)
-        self.wait_for("all slots accept messages", have_all_room, ROOM_S, has_faults=False)
+        self.wait_for("all slots accept messages", have_all_space, SPACE_S, has_faults=False)
         self._fill()
 
     def _fill(self, *names: str) -> None:
-        """These disks are in their reserve, and the others have room."""
+        """These disks are in their reserve, and the others have free space."""
         self._full = names
-        self._take_room()
+        self._take_space()
         self.run(self.now_s + 2 * hand_overs.ASK_S)
 
-    def _take_room(self) -> None:
+    def _take_space(self) -> None:
         """Another program takes what the clients have freed."""
         for name in NODES:
             disk = self.disk(name)
@@ -321,7 +321,7 @@ class JobSimulation(LinkSpeeds, FullDiskSimulation):
             if has_faults and self.now_s >= self._next_fault_s:
                 self._next_fault_s = self.now_s + self.random.uniform(1, 8)
                 self.fault()
-            self._take_room()
+            self._take_space()
             self._write_and_remove()
             self.run(self.now_s + STEP_S)
 
@@ -375,7 +375,7 @@ class JobSimulation(LinkSpeeds, FullDiskSimulation):
         self._next_fault_s = self.now_s + self.random.random()
 
     def settle(self) -> None:
-        """All slots have room, so no client needs to delete."""
+        """All slots have free space, so no client needs to delete."""
         simulation.Simulation.settle(self)
 
 

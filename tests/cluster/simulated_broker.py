@@ -389,7 +389,7 @@ class Broker:
         elif kind == "acks":
             self.replicator.on_acks(link, [message])
         elif kind == "standings":
-            self.replicator.on_room(link.node, message.room)
+            self.replicator.on_space_level(link.node, message.room)
         elif kind == "promises":
             self.replicator.promises.on_promises(link, [message])
         elif kind == "releases":

@@ -461,7 +461,7 @@ class Simulation:
                     partition.write()
 
     def accepts_messages(self, broker: Broker, slot: int) -> bool:
-        """Whether the broker that serves a slot has room for a message."""
+        """Whether the broker that serves a slot has space for a message."""
         return True
 
     def _wipe_if_allowed(self, name: str) -> None:

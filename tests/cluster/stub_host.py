@@ -60,7 +60,7 @@ class StubHost:
     def __init__(self, name: str) -> None:
         self.session: Session = self
         self.node = name
-        self.making_room: set[str] = set()
+        self.freeing_space: set[str] = set()
         self.incarnation = INCARNATIONS[name]
         self.brokers: dict[str, meta.Broker] = {}
         self.slots: dict[int, meta.Slot] = {}
@@ -79,7 +79,7 @@ class StubHost:
         )
         self.commit.set_hooks(before_seal=self._before_seal)
         self.slow_brokers = SlowBrokers(name)
-        self.rooms: dict[str, peer.Room] = {}
+        self.space_levels: dict[str, peer.Room] = {}
         self.sent: list[tuple[str, str, Any]] = []
         self.isr_requests: list[list[str]] = []
         self._to_seal: list[Leader] = []

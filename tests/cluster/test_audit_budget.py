@@ -64,7 +64,7 @@ def test_one_slot_can_use_the_whole_budget(audited: AuditedCluster) -> None:
     assert (audited.log_of("a").first_offset, audited.evicted()) == (0, 0)
 
 
-def test_largest_log_makes_room_even_if_it_is_idle(
+def test_largest_log_makes_space_even_if_it_is_idle(
     audited: AuditedCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     audited.send_to("a", 100)

@@ -78,7 +78,7 @@ async def send_through(cluster: Cluster, names: list[str], boxes: list[str]) -> 
 
 @asynccontextmanager
 async def running_tasks(cluster: Cluster) -> AsyncIterator[None]:
-    """A worker at each broker runs a task of each leader until the end. It has room for more, so it would get repetitions."""
+    """A worker at each broker runs a task of each leader until the end. It has capacity for more, so it would get repetitions."""
     starts: Counter[str] = Counter()
     may_end = asyncio.Event()
 

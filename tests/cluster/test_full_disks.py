@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from broker_node.cluster.replication.free_space import space_level_of
 from broker_node.cluster.replication.leader import Leader
-from broker_node.cluster.replication.room import room_in
 from broker_node.cluster.replication.snapshot import SnapshotKind, SnapshotTransfer
 from broker_node.mailbox.disk_space import DiskSpace
 from broker_node.storage.interface import StoreStat
@@ -54,7 +54,7 @@ def test_healthy_shards_serve_on_disks_that_other_programs_share(part: int) -> N
 
 
 @pytest.mark.parametrize(
-    ("free", "writable", "room"),
+    ("free", "writable", "space_level"),
     [
         (100, True, "ENOUGH_ROOM"),
         (99, False, "IN_RESERVE"),
@@ -64,9 +64,12 @@ def test_healthy_shards_serve_on_disks_that_other_programs_share(part: int) -> N
         (100, False, "NO_ROOM"),
     ],
 )
-def test_room_follows_the_reserve(free: int, writable: bool, room: str) -> None:
-    """The last two stores have free pages in their file, and have had no room for a commit."""
-    assert peer.Room.Name(room_in(StoreStat(0, 0, free, 1000, writable, reserve_bytes=100))) == room
+def test_space_follows_the_reserve(free: int, writable: bool, space_level: str) -> None:
+    """The last two stores have free pages in their file, and have had no space for a commit."""
+    assert (
+        peer.Room.Name(space_level_of(StoreStat(0, 0, free, 1000, writable, reserve_bytes=100)))
+        == space_level
+    )
 
 
 # --- Single schedules. Slot 0 has the replicas a, b and c, and a leads it ---------------------------------------------
@@ -155,7 +158,7 @@ def test_entry_that_no_follower_can_store_is_undone() -> None:
 
 @pytest.mark.usefixtures("small_parts")
 def test_full_leader_can_follow_after_it_gave_up_an_entry() -> None:
-    """c is out of sync, so the shard needs a and b, and no disk has room for a snapshot."""
+    """c is out of sync, so the shard needs a and b, and no disk has space for a snapshot."""
     world = world_with_small_disks("c")
     send(world, SENT)
     world.disk("b").other_bytes = world.disk("b").free_bytes
@@ -180,7 +183,7 @@ def test_entry_is_undone_after_a_restart_of_its_leader() -> None:
 
 
 @pytest.mark.usefixtures("small_parts")
-def test_follower_keeps_its_session_after_a_commit_without_room() -> None:
+def test_follower_keeps_its_session_after_a_commit_without_space() -> None:
     """d leads nothing, and follows b in slot 1."""
     world = world_with_small_disks("")
     world.disk("d").other_bytes = world.disk("d").free_bytes
@@ -227,8 +230,8 @@ def test_shards_serve_after_tasks_have_filled_shared_disks() -> None:
 # --- Removed repairs --------------------------------------------------------------------------------------------------
 
 
-def ignore_the_room_of_followers(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Leader, "has_room", lambda _: True)
+def ignore_the_space_of_followers(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Leader, "has_capacity", lambda _: True)
 
 
 def send_to_a_full_follower(patch: pytest.MonkeyPatch) -> None:
@@ -258,14 +261,14 @@ def reclaim_nothing(patch: pytest.MonkeyPatch) -> None:
 
 
 def keep_the_entry(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Leader, "waits_for_room", lambda _: False)
+    patch.setattr(Leader, "waits_for_space", lambda _: False)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("mutant", "schedule"),
     [
-        (ignore_the_room_of_followers, fill_two_followers),
+        (ignore_the_space_of_followers, fill_two_followers),
         (send_to_a_full_follower, fill_one_follower),
         (send_no_deletions, fill_one_follower),
         (keep_the_entry, fill_both_at_once),

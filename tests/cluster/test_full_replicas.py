@@ -1,4 +1,4 @@
-"""For clients, a shard whose replicas have no room is like a server with a full disk."""
+"""For clients, a shard whose replicas have no free space is like a server with a full disk."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ class NamedLink(NamedTuple):
     node: str
 
 
-def test_only_the_shard_without_room_refuses_messages() -> None:
+def test_only_the_shard_without_free_space_refuses_messages() -> None:
     with closing(InProcessCluster("ab", shards={range(4): "a", range(4, 8): "a"})) as cluster:
         client, commit = cluster["b"].client(), cluster["a"].commits[0]
         boxes = {cluster.slot(f"box{number}") // 4: f"box{number}" for number in range(20)}
         for box in boxes.values():
             client.command("MAILBOX.CREATE", {"name": box})
             client.send(box, b"old")
-        commit.have_replicas_room = lambda: False
+        commit.have_replicas_space = lambda: False
         cluster.advance(RECLAIM_TICK_S)
         assert [client.send(boxes[shard], b"new").get("code") for shard in (0, 1)] == [
             "STORAGE_FULL",
@@ -32,13 +32,13 @@ def test_only_the_shard_without_room_refuses_messages() -> None:
         ]
         assert [message["payload"] for message in fetch(client, boxes[0])] == ["old"]
         assert not client.command(f"MSG.DELETE.{boxes[0]}.1")["error"]
-        del commit.have_replicas_room
+        del commit.have_replicas_space
         cluster.advance(RECLAIM_TICK_S)
         assert client.send(boxes[0], b"new")["msg_id"] == 2
 
 
-def test_full_broker_of_an_earlier_release_gets_room() -> None:
+def test_full_broker_of_an_earlier_release_gets_space() -> None:
     statuses, link = PeerStatuses(lambda: True, ManualClock()), NamedLink("old")
-    for room, wants_room in ((peer.NO_ROOM, True), (peer.ENOUGH_ROOM, False)):
-        statuses.received[link] = peer.Standing(room=room)
-        assert bool(statuses.disk_reports()["old"].delete_bytes) is wants_room
+    for space_level, wants_space in ((peer.NO_ROOM, True), (peer.ENOUGH_ROOM, False)):
+        statuses.received[link] = peer.Standing(room=space_level)
+        assert bool(statuses.disk_reports()["old"].delete_bytes) is wants_space

@@ -139,7 +139,7 @@ class Poller:
         self._requests = 0
         session = SimpleNamespace(node="a", incarnation=1, client=self, plan_notices=self.notices)
         replicator = SimpleNamespace(
-            rooms=self.full_brokers, leaders={}, releases=SimpleNamespace(jobs=list)
+            space_levels=self.full_brokers, leaders={}, releases=SimpleNamespace(jobs=list)
         )
         self._hand_overs = HandOvers(
             cast("Any", session), cast("Any", replicator), lambda _: None, self.clock

@@ -38,7 +38,7 @@ def test_each_job_ends_under_faults_that_repeat(part: int) -> None:
 
 
 def keep_full_leaders(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(balancer, "_leader_with_room", lambda *_: "")
+    patch.setattr(balancer, "_leader_with_space", lambda *_: "")
 
 
 def wait_for_each_split(patch: pytest.MonkeyPatch) -> None:

@@ -274,10 +274,10 @@ async def test_link_is_congested_until_its_queue_is_sent(make: Any) -> None:
     while not link.is_congested:
         link.send("messages", CoreMessage(payload=bytes(1 << 20)))
 
-    async def has_room() -> bool:
+    async def has_capacity() -> bool:
         return not link.is_congested
 
-    await until("room on the link", has_room)
+    await until("room on the link", has_capacity)
 
 
 async def test_link_closes_if_the_other_broker_does_not_read(make: Any) -> None:

@@ -1,4 +1,4 @@
-"""Full mailboxes in a cluster: each leader of a slot continues to make room, and dead letters reach other slots."""
+"""Full mailboxes in a cluster: each leader of a slot continues to make space, and dead letters reach other slots."""
 
 from __future__ import annotations
 

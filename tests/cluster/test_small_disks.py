@@ -137,7 +137,7 @@ async def test_check_warns_of_a_disk_that_is_almost_full(mount, start_server):
 
 
 @pytest.mark.slow
-async def test_leaders_make_room_for_the_smallest_disk(mount, tmp_path):
+async def test_leaders_make_space_for_the_smallest_disk(mount, tmp_path):
     """The other disks are far from their watermarks, and their brokers lead most mailboxes."""
     disks = [mount(f"disk{number}", size) for number, size in enumerate((70, 500, 500))]
     async with cluster_on(disks, tmp_path, 20 * MIB) as cluster:
@@ -156,7 +156,7 @@ async def test_accepted_tasks_stop_at_the_floor_and_continue_later(mount, tmp_pa
     disks = [mount(f"disk{number}", 80) for number in range(3)]
     cluster = cluster_on(disks, tmp_path, reserve, disk_reserve=reserve)
 
-    async def has_waited_for_room():
+    async def has_waited_for_space():
         return "The overdraft for accepted tasks is used up" in caplog.text
 
     async with cluster, await mq9.connect(cluster.brokers["b0"].url) as client:
@@ -165,7 +165,7 @@ async def test_accepted_tasks_stop_at_the_floor_and_continue_later(mount, tmp_pa
         async with client.agent("researcher") as agent:
             tasks = [await client.submit("researcher", "Bees") for _ in range(100)]
             async with agent.work(research, concurrency=8):
-                await until("a step to be refused", has_waited_for_room, PATIENCE_S)
+                await until("a step to be refused", has_waited_for_space, PATIENCE_S)
 
                 # At the floor, everything starts again, and clients read and delete.
                 everything = (*cluster.metas.names, *cluster.names)

@@ -128,7 +128,7 @@ def test_numbers_rise_after_all_messages_were_delivered(exchange: Exchange) -> N
 
 @pytest.mark.slow
 def test_messages_wait_for_a_slot_without_a_leader(exchange: Exchange) -> None:
-    """For hours: the source sends one message at a time, and the requests of clients still have room."""
+    """For hours: the source sends one message at a time, and the requests of clients still get through."""
     source, target = other_slot(exchange, same_broker=False)
     slot = exchange.cluster.slot(target)
     name = exchange.cluster.leaders[slot][0]

@@ -15,16 +15,16 @@ from mq9.testing.broker import InProcessBroker
 from tests.support.shared_disk import SharedDisk
 
 KIB = 1024
-RESERVE, ROOM, SLACK = 1024 * KIB, 2048 * KIB, 256 * KIB
+RESERVE, FREE_SPACE, SLACK = 1024 * KIB, 2048 * KIB, 256 * KIB
 SIZE = 20 * KIB  # of a message, a step or a result
 NOW = {"max_wait_ms": 0}
 
 
 class Machine:
-    """A broker on a disk with ROOM above its reserve, and one client."""
+    """A broker on a disk with FREE_SPACE above its reserve, and one client."""
 
     def __init__(self, **settings):
-        self.disk = SharedDisk(RESERVE + ROOM, RESERVE, SLACK)
+        self.disk = SharedDisk(RESERVE + FREE_SPACE, RESERVE, SLACK)
         self.host = InProcessBroker(store=self.disk, embedding="none", **settings)
         self.connect()
 
@@ -121,9 +121,9 @@ def test_history_leaves_half_of_the_disk_to_other_workers(workers):
     with closing(machine.host):
         machine.host.broker.disk.peers = {"other": DiskReport()} if workers > 1 else {}
         machine.process("jobs", 100)
-        assert (machine.disk.free_bytes > RESERVE + ROOM // 2) == (workers > 1)
-        assert machine.stored_bytes("jobs") > ROOM // 5
-        machine.backlog("waiting", 3 * ROOM // 4 // SIZE)  # Only history has this limit.
+        assert (machine.disk.free_bytes > RESERVE + FREE_SPACE // 2) == (workers > 1)
+        assert machine.stored_bytes("jobs") > FREE_SPACE // 5
+        machine.backlog("waiting", 3 * FREE_SPACE // 4 // SIZE)  # Only history has this limit.
 
 
 @pytest.mark.slow
@@ -160,7 +160,7 @@ def test_queues_without_a_backlog_never_fill_the_disk(machine):
     machine.wait()
     assert machine.disk.free_bytes > RESERVE + SLACK
     assert not machine.is_alerting
-    assert machine.disk.used_bytes > ROOM // 2, "most of the room still has history"
+    assert machine.disk.used_bytes > FREE_SPACE // 2, "most of the room still has history"
 
 
 def test_nothing_is_deleted_above_the_watermark(machine):
@@ -260,7 +260,7 @@ def test_idle_broker_keeps_unread_results_that_passed_the_mark(machine):
     machine.run_tasks("box", 90, is_read=False)
     machine.wait(61)
     stat = machine.disk.stat()
-    assert stat.safe_room_bytes < stat.room_bytes < stat.watermark_bytes - 2 * SIZE
+    assert stat.safe_space_bytes < stat.free_space_bytes < stat.watermark_bytes - 2 * SIZE
     machine.disk.leave_free(RESERVE // 2)
     machine.wait(15)
     assert machine.disk.used_bytes >= stat.used_bytes
@@ -319,7 +319,7 @@ def test_refused_submit_evicts_none_of_many_read_results(machine):
 
 @pytest.mark.slow
 def test_unread_results_give_way_beside_another_program(machine):
-    """The program leaves less room than the safe distance."""
+    """The program leaves less free space than the safe distance."""
     machine.disk.leave_free(RESERVE + SLACK * 11 // 8)
     machine.run_tasks("box", 60, is_read=False)
 
@@ -346,7 +346,7 @@ def test_overdraft_evicts_no_unread_results_for_nothing(machine):
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
-def test_refused_client_gets_room_if_there_is_enough_history(machine, is_restarted):
+def test_refused_client_gets_space_if_there_is_enough_history(machine, is_restarted):
     machine.process("box", 60)
     machine.create("other")
     machine.wait()
@@ -361,7 +361,7 @@ def test_refused_client_gets_room_if_there_is_enough_history(machine, is_restart
     assert machine.messages("box") >= 35, "only as much as was needed"
 
 
-def test_alert_fires_if_only_the_data_file_has_room(machine):
+def test_alert_fires_if_only_the_data_file_has_free_space(machine):
     machine.process("box", 60)
     machine.disk.leave_free(RESERVE // 8)
     machine.wait()
@@ -372,11 +372,11 @@ def test_history_gives_way_for_the_disk_of_a_follower_only(machine):
     machine.process("box", 20)
     machine.host.broker.commit.followers = lambda: ["follower"]
     disk = machine.host.broker.disk
-    request = DiskReport(delete_bytes=4 * SIZE, count_bytes=ROOM)
+    request = DiskReport(delete_bytes=4 * SIZE, count_bytes=FREE_SPACE)
     disk.peers = {"stranger": request}
     machine.wait()
     assert (machine.messages("box"), disk.report.history_bytes.get("stranger", 0)) == (20, 0)
-    disk.peers = {"follower": DiskReport(count_bytes=ROOM)}
+    disk.peers = {"follower": DiskReport(count_bytes=FREE_SPACE)}
     machine.wait()
     assert disk.report.history_bytes == {"follower": machine.stored_bytes("box")}
     disk.peers = {"follower": request}
@@ -435,7 +435,7 @@ def test_floor_of_a_follower_stops_the_allowance(machine):
     run = machine.begin_task("box")
     commit, disk = machine.host.broker.commit, machine.host.broker.disk
     commit.in_sync_followers = lambda: ["follower"]
-    commit.have_replicas_room = commit.have_replicas_reserve = lambda: False
+    commit.have_replicas_space = commit.have_replicas_reserve = lambda: False
     machine.wait(1)
     disk.peers = {"follower": DiskReport(reserve_left=0.7)}
     assert machine.update(run, steps=step()) is None

@@ -21,6 +21,6 @@ def ram() -> Iterator[Path]:
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """The data directory of a node n1, with room for 700 kB."""
+    """The data directory of a node n1, with space for 700 kB."""
     with mounted_disk(tmp_path / "n1", "700k") as path:
         yield path

@@ -83,7 +83,7 @@ class Wire:
         if self._fleet.is_connected(self._name, peer):
             self._fleet.network.append((self._name, peer, encode(message)))
 
-    def has_room(self, peer: str) -> bool:
+    def has_capacity(self, peer: str) -> bool:
         return len(self._fleet.network) < IN_FLIGHT_MAX
 
 

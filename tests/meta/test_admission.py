@@ -92,7 +92,7 @@ class Link:
     def send(self, peer: str, message: Message) -> None:
         """Ignore the message."""
 
-    def has_room(self, peer: str) -> bool:
+    def has_capacity(self, peer: str) -> bool:
         return True
 
 

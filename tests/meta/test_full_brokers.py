@@ -8,7 +8,7 @@ from meta_service.late_splits import SPLIT_WAIT_S
 from tests.meta.planned import Planned, names
 
 
-def test_full_broker_leads_nothing_until_it_has_room() -> None:
+def test_full_broker_leads_nothing_until_it_has_free_space() -> None:
     cluster = Planned(3)
     led = cluster.led
     cluster.full = {"b1"}
@@ -19,7 +19,7 @@ def test_full_broker_leads_nothing_until_it_has_room() -> None:
     assert cluster.led == led
 
 
-def test_leaders_stay_if_no_other_replica_has_room() -> None:
+def test_leaders_stay_if_no_other_replica_has_free_space() -> None:
     cluster = Planned(3)
     cluster.full = {"b0", "b1", "b2"}
     assert not cluster.settle()
@@ -35,7 +35,7 @@ def grown_without_splits(before: int, after: int, full: list[str]) -> Planned:
 
 
 def test_full_cluster_gives_whole_shards_to_a_new_broker() -> None:
-    """Each old broker gets room, which the splits need. Then the cluster reaches the same plan as with room."""
+    """Each old broker gets space, which the splits need. Then the cluster reaches the same plan as with free space."""
     cluster = grown_without_splits(3, 4, names(3))
     assert cluster.held["b3"] == 256
     assert max(cluster.held[name] for name in names(3)) <= 171

@@ -53,7 +53,7 @@ class SilentPeer:
     def send(self, peer: str, message: Message) -> None:
         return
 
-    def has_room(self, peer: str) -> bool:
+    def has_capacity(self, peer: str) -> bool:
         return True
 
 

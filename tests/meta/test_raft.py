@@ -178,7 +178,7 @@ class NodeWithScriptedPeers:
     def send(self, peer: str, message: Message) -> None:
         self.sent.append((peer, message))
 
-    def has_room(self, peer: str) -> bool:
+    def has_capacity(self, peer: str) -> bool:
         return True
 
     def sent_messages(self, kind: str) -> list[Message]:

@@ -466,7 +466,7 @@ def test_drain_of_an_operator_accepts_fewer_zones():
 
 
 @pytest.mark.parametrize(("history_bytes", "state"), [(900, "done"), (10, "blocked")])
-def test_history_is_room_for_a_rebuild_but_backlog_is_not(history_bytes, state):
+def test_history_is_space_for_a_rebuild_but_backlog_is_not(history_bytes, state):
     cluster = Cluster(level=HISTORY_CENSUS)
     cluster.spare, cluster.history_bytes = dict.fromkeys(names(4), 0), history_bytes
     cluster.stop("b0")
@@ -487,7 +487,7 @@ def test_broker_that_stays_full_is_replaced_until_a_restart():
     assert cluster.is_replicated
     assert "add space, and restart it" in cluster.report()[1]
 
-    cluster.fill()  # Without replicas it has room, but they would fill it again.
+    cluster.fill()  # Without replicas it has free space, but they would fill it again.
     cluster.settle()
     assert cluster.held["b0"] == 0
     cluster.stop("b0")

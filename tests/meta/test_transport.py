@@ -384,7 +384,7 @@ async def test_messages_for_a_peer_that_does_not_read_are_dropped(pair: Couple) 
         connection.transport.get_write_buffer_size()
         < limits.META_PEER_PENDING_BYTES_MAX + 2 * len(command)
     )
-    assert not pair[0].transport.has_room("b")
+    assert not pair[0].transport.has_capacity("b")
     assert pair[0].transport.dropped > 0
 
 

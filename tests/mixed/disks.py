@@ -38,9 +38,9 @@ class Disks:
     def is_at_reserve(self, name: str) -> bool:
         return shutil.disk_usage(self._places[name]).free < RESERVE_BYTES
 
-    def shrink(self, name: str, room_bytes: int) -> None:
-        """Leave so much room above the reserve."""
-        self._resize(name, shutil.disk_usage(self._places[name]).used + RESERVE_BYTES + room_bytes)
+    def shrink(self, name: str, free_bytes: int) -> None:
+        """Leave so much space above the reserve."""
+        self._resize(name, shutil.disk_usage(self._places[name]).used + RESERVE_BYTES + free_bytes)
 
     def enlarge(self, name: str) -> None:
         self._resize(name, LARGE_BYTES)

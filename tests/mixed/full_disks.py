@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 MAILBOXES: Final = [f"filling{number}" for number in range(8)]
 PAYLOAD: Final = bytes(range(256)) * 2000
-ROOMS_MIB: Final = (0, 2, 8, 20)
+SPACES_MIB: Final = (0, 2, 8, 20)
 
 
 async def _patiently(scene: FaultTarget, operation: str, request: Callable[[], Awaitable[T]]) -> T:
@@ -57,9 +57,9 @@ async def _filled(scene: FaultTarget, names: Sequence[str]) -> AsyncIterator[Non
             partial(client.mailbox_create, address, exist_ok=True),
         )
     for name in names:
-        room_mib = scene.rng.choice(ROOMS_MIB)
-        scene.say(f"the disk of {name} has {room_mib} MiB above its reserve")
-        disks.shrink(name, room_mib << 20)
+        space_mib = scene.rng.choice(SPACES_MIB)
+        scene.say(f"the disk of {name} has {space_mib} MiB above its reserve")
+        disks.shrink(name, space_mib << 20)
     await wait_until("the disks are full", is_full)
     await is_full()  # the leaders must not write further into the reserve
     scene.say(
@@ -87,7 +87,7 @@ async def _remove(client: mq9.Client, address: str) -> None:
 
 
 async def fill_one_disk(scene: FaultTarget) -> None:
-    """The other replicas have room, so all workloads continue."""
+    """The other replicas have free space, so all workloads continue."""
     async with _filled(scene, [scene.broker()]):
         for _ in range(3):
             await scene.load.progress()

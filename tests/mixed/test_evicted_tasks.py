@@ -142,7 +142,7 @@ async def test_batch_names_its_evicted_tasks(small: ServerProcess) -> None:
             async for task in group.as_completed():
                 with suppress(mq9.NotFound):
                     await task.result()
-        await client.send(box, PIECE)  # the mailbox has made room by now
+        await client.send(box, PIECE)  # the mailbox has made space by now
         with pytest.raises(mq9.NotFound, match="has evicted"):
             await group.results()
     states = [

@@ -132,7 +132,7 @@ async def lost_lease(scene: OptionTrial) -> None:
 
 
 async def frozen_worker(scene: OptionTrial) -> None:
-    """Its window stays open, and has room."""
+    """Its window stays open, and has capacity."""
     frozen = scene.site.nodes[0].client()
     config = {"window": 8, "ack_wait_ms": _SHORT_S * 1000, "fence": True, "hold": True}
     await _begin(scene)

@@ -148,7 +148,7 @@ def test_card_from_before_the_owner_never_returns(broker: RegistryBroker) -> Non
     assert shown(broker, status="any") == []
 
 
-def test_instances_are_limited_and_lapsed_ones_make_room(make_broker: MakeBroker) -> None:
+def test_instances_are_limited_and_lapsed_ones_make_space(make_broker: MakeBroker) -> None:
     broker = make_broker(None)
     broker.registry.instances.limit = 3
     start(broker, "a", "b", "c", "a")

@@ -14,7 +14,7 @@ import pytest
 
 from broker_node.storage.backup import back_up, restore
 from broker_node.storage.backup_progress import BackupProgress
-from broker_node.storage.backup_room import ask_for_more_room, wanted_fraction
+from broker_node.storage.backup_space import ask_for_more_space, wanted_fraction
 from broker_node.storage.directory import DirectoryLock, write_reserve
 from broker_node.storage.held_data import HeldData
 from broker_node.storage.interface import Table
@@ -128,7 +128,7 @@ def test_copy_stops_if_the_file_grows_into_the_reserve(
 
 
 @pytest.mark.slow
-def test_history_leaves_room_after_a_backup_has_lacked_it(tmp_path: Path) -> None:
+def test_history_leaves_space_after_a_backup_has_lacked_it(tmp_path: Path) -> None:
     with (
         mounted_disk(tmp_path / "disk", "100m") as disk,
         closing(InProcessBroker(disk / "data", disk_reserve=8 * MIB, embedding="none")) as host,
@@ -147,11 +147,11 @@ def test_history_leaves_room_after_a_backup_has_lacked_it(tmp_path: Path) -> Non
             return int(client.command("MAILBOX.INFO.box")["bytes"])
 
         before = history_after(90)
-        assert ask_for_more_room(disk / "data")
+        assert ask_for_more_space(disk / "data")
         assert history_after(0) == before, "an idle broker deletes nothing"
         sizes = [history_after(3) for _ in range(10)]
         assert 6 * MIB < before - min(sizes) < 18 * MIB
-        assert [ask_for_more_room(disk / "data") for _ in range(2)] == [True, False]
+        assert [ask_for_more_space(disk / "data") for _ in range(2)] == [True, False]
         assert client.command("MSG.QUERY.unread")["messages"]
 
 

@@ -37,7 +37,7 @@ LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
     "tests/cli/test_worker_removal.py": (),
     "tests/deploy/test_chart_restore.py": ("test_only_the_first_pod_of_a_new_cluster_restores",),
     # The same feature in a further deployment.
-    "tests/cluster/test_small_disks.py": ("test_leaders_make_room_for_the_smallest_disk",),
+    "tests/cluster/test_small_disks.py": ("test_leaders_make_space_for_the_smallest_disk",),
     "tests/cli/test_cluster.py": (
         "test_a_command_for_a_slot_applies_to_its_shard",
         "test_cluster_starts_although_another_program_uses_its_ports",
@@ -70,7 +70,7 @@ LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
     "tests/chaos/test_bit_flips.py": ("test_flipped_bits_are_reported_and_not_served",),
     "tests/chaos/test_disk.py": (
         "test_archive_moves_to_s3_when_the_disk_is_full",
-        "test_deletes_make_room_on_disk_filled_by_mailbox",
+        "test_deletes_make_space_on_disk_filled_by_mailbox",
     ),
     "tests/chaos/test_slow_clients.py": ("test_messages_go_to_members_that_read",),
     "tests/cluster/test_chaos_network.py": ("test_messages_survive_links_in_one_direction",),

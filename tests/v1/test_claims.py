@@ -241,7 +241,7 @@ def test_message_flushed_before_stop_is_not_repeated(broker: InProcessBroker) ->
     sender, member = broker.client(), blocked_member(broker)
     for payload in (b"a", b"b"):
         sender.send("box", payload)
-    assert payloads(member) == [b"a"]  # the other message waits until the socket has room
+    assert payloads(member) == [b"a"]  # the other message waits until the socket has capacity
     member.stall()  # the socket has accepted the message in the meantime
     broker.restart()
     later = broker.client()

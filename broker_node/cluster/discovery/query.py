@@ -313,12 +313,12 @@ class PageLoader:
         """
         items: list[bytes] = []
         missing: dict[tuple[str, bool], list[tuple[str, float]]] = {}
-        room = REPLY_BYTES_MAX
+        bytes_left = REPLY_BYTES_MAX
         for found, score in self._hits:
             name = found.name
             full = self._full.get(name)
-            room -= full.size if full is not None else 0
-            is_brief = room < 0
+            bytes_left -= full.size if full is not None else 0
+            is_brief = bytes_left < 0
             item = self._brief.get(name) if is_brief else full
             if item is not None:
                 items.append(item.json)

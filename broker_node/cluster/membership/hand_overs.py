@@ -111,7 +111,7 @@ class HandOvers:
         request = meta.HandOverRequest(
             node=session.node, incarnation=session.incarnation, kept=self._kept_until_s
         )
-        request.is_full = session.node in self._replicator.rooms
+        request.is_full = session.node in self._replicator.space_levels
         request.jobs.extend((*self._delays.jobs(), *self._replicator.releases.jobs()))
         request.jobs.extend(
             job for leader in self._replicator.leaders.values() for job in leader.snapshots.jobs()

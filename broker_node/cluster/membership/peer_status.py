@@ -1,7 +1,7 @@
 """Exchanges the status of this broker (a `Standing`) with the other brokers.
 
 A status says whether the lease is valid and how far the broker has come in stopping. It also has
-the backlog, the room on the disk, the standstills, and the addresses of the other listeners.
+the backlog, the free disk space, the standstills, and the addresses of the other listeners.
 
 A broker sends its status when a link opens and when the status changes. Messages on a link keep
 their order. So a broker that receives a status has also received everything that was sent before.
@@ -40,7 +40,7 @@ class PeerStatuses:
         self._stage = Standing.SERVES
         self._is_stopping = False
         self._backlog = b""
-        self._room = ENOUGH_ROOM
+        self._space_level = ENOUGH_ROOM
         self._disk = DiskReport()
         self._standstill = 0.0
         self._had_lease = False  # at the last `broadcast`
@@ -98,17 +98,17 @@ class PeerStatuses:
             is_stopping=self._is_stopping,
             websocket_address=self.websocket_address,
             moment=self.moment,
-            room=self._room,
+            room=self._space_level,
             disk=msgspec.msgpack.encode(self._disk),
             standstill=self._standstill,
             **self.addresses,
         )
         link.send("standings", status)
 
-    def set_room(self, room: Room, disk: DiskReport) -> None:
-        """Send the room on the disk of this broker and its report, if one of them has changed."""
-        if (room, disk) != (self._room, self._disk):
-            self._room, self._disk = room, disk
+    def set_space_level(self, space_level: Room, disk: DiskReport) -> None:
+        """Send the free disk space of this broker and its report, if one of them has changed."""
+        if (space_level, disk) != (self._space_level, self._disk):
+            self._space_level, self._disk = space_level, disk
             self.broadcast()
 
     def disk_reports(self) -> dict[str, DiskReport]:
@@ -186,7 +186,7 @@ class PeerStatuses:
 def _disk_report(status: Standing) -> DiskReport:
     """Return the disk report in a status.
 
-    A broker of release 0.7 sends none. Room is made for it as long as it says that it is full.
+    A broker of release 0.7 sends none. History is deleted for it while it says that it is full.
     """
     if status.disk:
         return msgspec.msgpack.decode(status.disk, type=DiskReport)

@@ -143,14 +143,14 @@ def repair(
     # shows that another copy is usable.
     others_serve_everything = all(slot.primary not in ("", node) for slot in slots)
     if others_have_everything and others_serve_everything and folder is None:
-        _make_room_for_copy(corrupt_files / DATA_FILE)
+        _make_space_for_copy(corrupt_files / DATA_FILE)
 
 
-def _make_room_for_copy(corrupt: Path) -> None:
+def _make_space_for_copy(corrupt: Path) -> None:
     """Delete a corrupt data file if its replacement might not fit beside it.
 
     The leaders would otherwise delete their history for this disk, or could not repair it at all.
-    Twice the size leaves room for the reserve and the watermark.
+    Twice the size leaves space for the reserve and the watermark.
     """
     if corrupt.exists() and shutil.disk_usage(corrupt).free < 2 * allocated_bytes(corrupt):
         corrupt.unlink()

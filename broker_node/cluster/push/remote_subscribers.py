@@ -40,7 +40,7 @@ class RemoteSubscriber(RemoteClient):
         self.queued = 0
         self.flushed = 0
         self.is_client_ready = True
-        # The partition waits for the link. No event reports that it has room, so `tick` retries.
+        # The partition waits for the link. No event reports free capacity, so `tick` retries.
         self.is_link_congested = False
         self._current = (0, 0, 0)  # mailbox, tier and id of the message that `receive` gets next
 

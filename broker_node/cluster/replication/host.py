@@ -75,8 +75,8 @@ class Host(Protocol):
     commit: GroupCommit
     now_s: Callable[[], float]  # monotonic
     slow_brokers: SlowBrokers  # the leaders add what they measure
-    rooms: dict[str, peer.Room]  # the brokers that are short of room, maybe this one too
-    making_room: set[str]  # the brokers that get data faster than their history goes
+    space_levels: dict[str, peer.Room]  # the brokers that are short of space, maybe this one too
+    freeing_space: set[str]  # the brokers that get data faster than their history goes
     copied_bytes: int  # of the rows in all parts of snapshots; their senders count them
     # The size of all changes that the leaders here have not committed. They keep this count.
     uncommitted_bytes: int

@@ -10,10 +10,10 @@ What the leader does for a replica depends on the state of the replica:
     SNAPSHOT: gets a copy     PART_STORED for the last part  send a repair    REPLICATE
     REPLICATE: gets each      ACCEPTED                       raise `match_offset`
       entry when it is made   MISMATCH                       send a probe     PROBE
-    FULL: no room (room.py)   room, or FULL_RETRY_S is over  send a probe     PROBE
+    FULL: no free space       space, or after FULL_RETRY_S   send a probe     PROBE
     any state                 closed or full link                             UNREACHABLE
                               FAILED                                          UNREACHABLE
-                              FAILED, and it has no room                      FULL
+                              FAILED, and it has no free space                FULL
 
 A *repair* contains the present values of all rows in which the replica differs. During a snapshot,
 the data of the replica is incomplete, so a member of the in-sync set leaves the set first.
@@ -47,9 +47,9 @@ import msgspec
 
 from broker_node.base.callbacks import ignore_result
 from broker_node.base.latency import Cause
+from broker_node.cluster.replication.free_space import count_with_space
 from broker_node.cluster.replication.host import Host
 from broker_node.cluster.replication.replica import Replica, State
-from broker_node.cluster.replication.room import count_with_room
 from broker_node.cluster.replication.shard_commit import ShardCommit, outcome_unknown
 from broker_node.cluster.replication.shard_log import (
     Difference,
@@ -85,7 +85,7 @@ log = logging.getLogger("mq9.cluster")
 PROBE_RETRY_S: Final = 1.0
 SNAPSHOT_RETRY_S: Final = 10.0  # without a reply to a part
 UNREACHABLE_LAG_S_MAX: Final = 0.3  # A member without a link delays commits no longer than this.
-FULL_RETRY_S: Final = 3.0  # between two probes of a replica without room
+FULL_RETRY_S: Final = 3.0  # between two probes of a replica without free space
 _FULL_RETRY_FACTOR_MAX: Final = 10  # Repeated rejections multiply that time by up to this factor.
 ISR_RETRY_S: Final = 0.5  # between two requests to change the in-sync set
 # No single SEND or change of a plain task has so many rows: see `Leader.is_busy`.
@@ -254,7 +254,7 @@ class Leader:
 
     def _send_entry(self, replica: Replica, message: peer.Append) -> None:
         if not self.host.send(replica.node, "appends", message):
-            # `tick` sends a probe when the link has room again.
+            # `tick` sends a probe when the link has capacity again.
             replica.enter(State.UNREACHABLE, self.host.now_s())
         elif replica.match_offset >= message.previous:
             replica.behind_since_s = self.host.now_s()  # It had everything until now.
@@ -393,7 +393,7 @@ class Leader:
         elif ack.result == peer.AppendAck.FAILED:
             if replica.state is State.REPLICATE:
                 replica.rejections += 1
-            next_state = State.FULL if self.lacks_room(node) else State.UNREACHABLE
+            next_state = State.FULL if self.lacks_space(node) else State.UNREACHABLE
             replica.enter(next_state, self.host.now_s())
         return False
 
@@ -440,7 +440,7 @@ class Leader:
         is_left_out = self._is_left_out(replica.node) and replica not in self._members
         # The replica has all tables from a copy of this epoch, and lacks only later changes.
         lacks_only_changes = history == copy_history(self.epoch)
-        can_take_changes = self._can_keep_rows(replica) and not self.lacks_room(replica.node)
+        can_take_changes = self._can_keep_rows(replica) and not self.lacks_space(replica.node)
         if lacks_only_changes and can_take_changes:
             no_changes_yet = Difference(position.offset, {}, is_complete=False)
             self.snapshots.begin_changes(replica, no_changes_yet)
@@ -497,7 +497,7 @@ class Leader:
             self._send_repair(replica, common, changes)
         elif transfer is not None:
             self.snapshots.send_part(replica, transfer, transfer.part_with(changes))
-        elif needs_one_step or self.lacks_room(replica.node):
+        elif needs_one_step or self.lacks_space(replica.node):
             self.snapshots.begin(replica)
         else:
             self.snapshots.begin_changes(replica, changes)
@@ -524,17 +524,17 @@ class Leader:
                 self._send_entry(replica, message)
         replica.behind_since_s = self.host.now_s()
 
-    # --- Room -------------------------------------------------------------------------------------
+    # --- Space ------------------------------------------------------------------------------------
 
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether enough members of the in-sync set can store new messages."""
-        short_of_room, isr = self.host.rooms, self.view.isr
-        if not short_of_room:
+        short_of_space, isr = self.host.space_levels, self.view.isr
+        if not short_of_space:
             return True
-        return count_with_room(short_of_room, isr) >= min(self.host.min_in_sync(), len(isr))
+        return count_with_space(short_of_space, isr) >= min(self.host.min_in_sync(), len(isr))
 
-    def waits_for_room(self) -> bool:
-        """Whether a holder has every committed entry, and has had no room for the next ones.
+    def waits_for_space(self) -> bool:
+        """Whether a holder has every committed entry, and has had no space for the next ones.
 
         That holder can then become the leader and undo the entries, so that clients can delete.
         """
@@ -555,15 +555,15 @@ class Leader:
                 return True
         return False
 
-    def lacks_room(self, node: str) -> bool:
+    def lacks_space(self, node: str) -> bool:
         """Whether a broker must get no more messages than necessary."""
-        return self.host.rooms.get(node) == peer.NO_ROOM
+        return self.host.space_levels.get(node) == peer.NO_ROOM
 
     def _is_left_out(self, node: str) -> bool:
-        """Whether a replica has no room, and the shard accepts new messages without it."""
+        """Whether a replica has no free space, and the shard accepts new messages without it."""
         return (
-            self.lacks_room(node)
-            and count_with_room(self.host.rooms, self.view.isr) >= self.host.min_in_sync()
+            self.lacks_space(node)
+            and count_with_space(self.host.space_levels, self.view.isr) >= self.host.min_in_sync()
         )
 
     # --- The in-sync set --------------------------------------------------------------------------
@@ -779,7 +779,7 @@ class Leader:
             case State.FULL:
                 # The time grows, because each rejected commit disturbs all shards of that broker.
                 factor = min(max(replica.rejections - 1, 1), _FULL_RETRY_FACTOR_MAX)
-                return age_s > FULL_RETRY_S * factor or not self.lacks_room(replica.node)
+                return age_s > FULL_RETRY_S * factor or not self.lacks_space(replica.node)
 
     def _retry(self, replica: Replica, now_s: float) -> None:
         """Take the next step for a replica that no message will cause."""
@@ -799,8 +799,8 @@ class Leader:
             return False  # An entry is late.
         if self.pending_isr_change is not None or self._isr_size != 1 + len(self.replicas):
             return False  # The in-sync set is changing, or lacks a replica.
-        if self.host.slow_brokers.names or self.host.rooms:
-            return False  # A broker is slow, or short of room.
+        if self.host.slow_brokers.names or self.host.space_levels:
+            return False  # A broker is slow, or short of space.
         return all(
             replica.state is State.REPLICATE
             and replica.incarnation == self.host.link_incarnation(replica.node)

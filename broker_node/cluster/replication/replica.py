@@ -46,7 +46,7 @@ class Replica:
     interrupted: SnapshotTransfer | None = None  # the last snapshot, until the replica has all data
     # One entry at a time is timed for slow_brokers.py: its offset, and when it was made.
     timed: tuple[int, float] | None = None
-    # A replica without room has got the deletions up to this entry, and gets the later ones from
+    # A replica without space has got the deletions up to this entry, and gets the later ones from
     # this time on.
     freed_offset: int = 0
     next_keys_s: float = -math.inf

@@ -34,12 +34,12 @@ from broker_node.base.callbacks import ignore_result
 from broker_node.base.holdings import holds
 from broker_node.cluster.replication.copy_rate import CopyRate
 from broker_node.cluster.replication.follower import Follower
+from broker_node.cluster.replication.free_space import space_level_of
 from broker_node.cluster.replication.host import Session
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.position_reporter import PositionReporter
 from broker_node.cluster.replication.promises import Promises
 from broker_node.cluster.replication.releases import MovedShardDeletions, may_release
-from broker_node.cluster.replication.room import room_in
 from broker_node.cluster.replication.shard_log import ShardLog
 from broker_node.cluster.replication.shard_logs import ShardLogs
 from broker_node.cluster.replication.slow_brokers import SlowBrokers
@@ -115,8 +115,8 @@ class Replicator:
         self.copied_bytes = 0  # of rows in the snapshots that this broker has sent
         self.slow_brokers = SlowBrokers(session.node)
         self.promises = Promises(session, self.now_s)
-        self.rooms: dict[str, peer.Room] = {}
-        self.making_room: set[str] = set()
+        self.space_levels: dict[str, peer.Room] = {}
+        self.freeing_space: set[str] = set()
         self.leaders: dict[int, Leader] = {}
         self.followers: dict[int, Follower] = {}
         self.serving: set[int] = set()  # shards whose partition is open
@@ -258,7 +258,7 @@ class Replicator:
 
         Replicas may have stored these entries, and then the next leader keeps them. A broker that
         only follows keeps its session if its disk is full: the leaders learn that, and wait until
-        it has room.
+        it has free space.
         """
         log.error(
             "a commit failed (%s): this broker gives up %d slots", failure.text, len(self.leaders)
@@ -419,7 +419,8 @@ class Replicator:
             if slot.primary not in {"", node} and node in slot.replicas
         ]
         is_in_no_isr = bool(followed_isrs) and not any(node in isr for isr in followed_isrs)
-        is_left_out = is_in_no_isr and node not in self.rooms  # A full disk is another reason.
+        # A full disk is another reason.
+        is_left_out = is_in_no_isr and node not in self.space_levels
         self._left_out_periods = self._left_out_periods + 1 if is_left_out else 0
         is_slow_for_others = self._left_out_periods > LEFT_OUT_PERIODS_MAX + patience
         if self.slow_brokers.is_slow_for(node, patience) or is_slow_for_others:
@@ -655,12 +656,12 @@ class Replicator:
             for leader in self.leaders.values():
                 leader.on_link_down(link.node)
 
-    def on_room(self, node: str, room: peer.Room) -> None:
-        """Note how much room a broker has on its disk."""
-        if room == peer.ENOUGH_ROOM:
-            self.rooms.pop(node, None)
+    def on_space_level(self, node: str, space_level: peer.Room) -> None:
+        """Note how much free space a broker has on its disk."""
+        if space_level == peer.ENOUGH_ROOM:
+            self.space_levels.pop(node, None)
         else:
-            self.rooms[node] = room
+            self.space_levels[node] = space_level
 
     def on_appends(self, link: PeerLink, messages: Iterable[peer.Append]) -> None:
         """Pass entries, repairs and probes from the leaders on another broker to the followers."""
@@ -754,7 +755,7 @@ class Replicator:
     def tick(self) -> None:
         """Do the periodic work of all shards. The broker calls this every TICK_S."""
         self._repair_s = self._open_s = 0.0
-        self.on_room(self.session.node, room_in(self.store.stat()))
+        self.on_space_level(self.session.node, space_level_of(self.store.stat()))
         if self.now_s() >= self._store_view_s:
             self._store_view()
         self._run_repairs()
@@ -788,7 +789,7 @@ class Replicator:
     def _on_stalled(self, leader: Leader) -> None:
         """Pause a shard whose entries wait in vain, and give it up if another leader would help."""
         self._stop_serving(leader)
-        if leader.waits_for_room():
+        if leader.waits_for_space():
             # Clients can delete again when another leader has undone these entries.
             self._give_up_entries(leader)
         elif not any(map(self.link_incarnation, leader.view.isr)):

@@ -114,14 +114,14 @@ class ShardCommit:
         self.release()
         self._leader.host.commit.seal()
 
-    def have_replicas_room(self) -> bool:
-        """See `Commit.have_replicas_room`."""
-        return self._leader.has_room()
+    def have_replicas_space(self) -> bool:
+        """See `Commit.have_replicas_space`."""
+        return self._leader.has_capacity()
 
     def have_replicas_reserve(self) -> bool:
         """See `Commit.have_replicas_reserve`."""
         leader = self._leader
-        return leader.has_room() or not any(map(leader.lacks_room, leader.view.isr))
+        return leader.has_capacity() or not any(map(leader.lacks_space, leader.view.isr))
 
     def followers(self) -> Collection[str]:
         """See `Commit.followers`."""

@@ -42,7 +42,8 @@ class SnapshotKind(Enum):
     ROWS = auto()  # all rows, for a replica of an older release, which deletes its own first
     SPANS = auto()  # the rows that differ
     CHANGES = auto()  # only the changes after an entry
-    KEYS = auto()  # no values: a replica without room deletes the rows that the leader has deleted
+    # No values: a replica without free space deletes the rows that the leader has deleted.
+    KEYS = auto()
 
 
 def copy_history(epoch: int) -> History:
@@ -71,7 +72,7 @@ class SnapshotTransfer:
         self.offset = offset  # The copy will lack only the changes after this entry.
         self.part = 0
         self.latest = peer.CopyRows()  # the newest part
-        self.is_unsent = False  # That part waits for room on the link, or for the copy rate.
+        self.is_unsent = False  # That part waits for capacity on the link, or for the copy rate.
         self.began_s = 0.0  # set by the sender
         self.sent_s = 0.0  # when the sender last sent a part
         self.done_bytes = 0  # of all parts, also those that needed only a digest

@@ -23,12 +23,12 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.cluster")
 
-# A replica without room rests this many times as long as it took to get the keys of the shard, so
+# A replica without space rests this many times as long as it took to get the keys of the shard, so
 # these copies take at most a tenth of the time.
 KEYS_REST_FACTOR: Final = 9
 # Between two parts for a replica whose history must go first. The copy never stops for that: some
 # of the deletions may reach the replica only at its end.
-MAKING_ROOM_S: Final = 0.5
+FREEING_SPACE_S: Final = 0.5
 
 
 class SnapshotSender:
@@ -41,9 +41,9 @@ class SnapshotSender:
     def begin(self, replica: Replica) -> None:
         """Begin a snapshot if that is possible now. Otherwise, `Leader.tick` probes again later.
 
-        A replica without room gets only the keys, from which it learns what to delete.
+        A replica without free space gets only the keys, from which it learns what to delete.
         """
-        now_s, is_full = self._host.now_s(), self._leader.lacks_room(replica.node)
+        now_s, is_full = self._host.now_s(), self._leader.lacks_space(replica.node)
         if is_full:
             has_all_deletions = replica.freed_offset == self._leader.log.last
             if now_s < replica.next_keys_s or has_all_deletions:
@@ -98,7 +98,7 @@ class SnapshotSender:
         lacks_only_latest_part = position.part == transfer.part - 1
         if not (has_latest_part or lacks_only_latest_part):
             return False
-        if not self._fits_room(replica, transfer):
+        if not self._fits_space(replica, transfer):
             return False
         replica.enter(State.SNAPSHOT, self._host.now_s())
         replica.snapshot, replica.probe = transfer, transfer.number
@@ -108,19 +108,19 @@ class SnapshotSender:
             self.send_part(replica, transfer, transfer.latest)
         return True
 
-    def _fits_room(self, replica: Replica, transfer: SnapshotTransfer) -> bool:
-        """Whether the kind is still right: keys for a replica without room, and else values."""
+    def _fits_space(self, replica: Replica, transfer: SnapshotTransfer) -> bool:
+        """Whether the kind is still right: keys for a replica without space, and else values."""
         has_only_keys = transfer.kind is SnapshotKind.KEYS
-        return has_only_keys == self._leader.lacks_room(replica.node)
+        return has_only_keys == self._leader.lacks_space(replica.node)
 
     def send_part(self, replica: Replica, copy: SnapshotTransfer, part: peer.CopyRows) -> None:
         """Send a part, or mark it as unsent, so that `Leader.tick` calls this again."""
         # `may_copy` counts the part as sent, so it is asked only if there is a link.
         has_link = self._host.link_incarnation(replica.node) != 0
-        is_early = self._host.now_s() < copy.sent_s + MAKING_ROOM_S
+        is_early = self._host.now_s() < copy.sent_s + FREEING_SPACE_S
         has_values = copy.kind is not SnapshotKind.KEYS and not part.digest
-        waits_for_room = has_values and is_early and replica.node in self._host.making_room
-        may_send = has_link and not waits_for_room and self._host.may_copy(copy.limited_bytes)
+        waits_for_space = has_values and is_early and replica.node in self._host.freeing_space
+        may_send = has_link and not waits_for_space and self._host.may_copy(copy.limited_bytes)
         is_sent = may_send and self._host.send(replica.node, "copies", part)
         copy.is_unsent = not is_sent
         if is_sent:
@@ -146,8 +146,8 @@ class SnapshotSender:
         """Take the next step, now that the replica has stored the newest part."""
         now_s = self._host.now_s()
         snapshot.is_unsent = False
-        if not self._fits_room(replica, snapshot):
-            # Its room has changed. After the next probe, it gets the other kind.
+        if not self._fits_space(replica, snapshot):
+            # Its free space has changed. After the next probe, it gets the other kind.
             replica.enter(State.FULL, now_s)
         elif not snapshot.has_read_tables:
             self.send_part(replica, snapshot, snapshot.next_part())
@@ -183,11 +183,11 @@ class SnapshotSender:
     def _obstacle(self, replica: Replica) -> tuple[str, bool]:
         """Return why the replica gets nothing now (or ""), and whether that is by design."""
         node = replica.node
-        if self._leader.lacks_room(node):
+        if self._leader.lacks_space(node):
             return f"the disk of {node} is full", False
         if not self._host.link_incarnation(node):
             return f"{self._leader.node} has no link to {node}, or the link is too slow", False
-        if replica.snapshot is not None and node in self._host.making_room:
+        if replica.snapshot is not None and node in self._host.freeing_space:
             return f"history is being deleted for the disk of {node}", True
         if replica.snapshot is not None:
             return ("the copy rate is limited", True) if replica.snapshot.is_unsent else ("", False)

@@ -48,7 +48,7 @@ class StoredView:
     def reset(self, store: Store) -> None:
         """Return to what the store has, after a failed commit.
 
-        Forgetting everything would give a disk without room the same large document again.
+        Forgetting everything would give a disk without free space the same large document again.
         """
         stored = load_view(store)
         if stored is None:

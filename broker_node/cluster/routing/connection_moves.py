@@ -2,7 +2,7 @@
 
     count the requests by leader (clients/tally.py)
         |
-    ask that leader for ROOM
+    ask that leader for CAPACITY
         |--it has another address--> suggest it --LEAVE--> depart, and close the connection
         |--it is a worker on this machine----------------> depart, and pass the socket
 
@@ -43,7 +43,7 @@ from mq9.nats.frames import Publish
 
 log = logging.getLogger("mq9.clients")
 
-ROOM: Final = b"$mq9.IN.ROOM"
+CAPACITY: Final = b"$mq9.IN.ROOM"
 # The share of a connection's requests that must go to one broker. An agent that answers each
 # message sends a third of its requests to other mailboxes.
 MAJORITY: Final = 0.6
@@ -62,10 +62,10 @@ RETRY_S: Final = 0.005  # while replies are missing: about one commit
 _OF_MAILBOX: Final = (Scope.ADDRESS, Scope.ADDRESS_AND_ID, Scope.ADDRESS_AND_PRIORITY)
 
 
-class _Room(msgspec.Struct, array_like=True):
-    """The reply to ROOM, whose payload is the number of clients of the asking broker."""
+class _Capacity(msgspec.Struct, array_like=True):
+    """The reply to CAPACITY, whose payload is the number of clients of the asking broker."""
 
-    address: str = ""  # for clients; empty: there is no room
+    address: str = ""  # for clients; empty: there is no capacity
     path: str = ""  # of a worker: see `SocketPasser`
 
 
@@ -103,13 +103,13 @@ class ConnectionMoves:
         self._sockets = sockets or UnixSockets(clients)
         self._is_worker = clients.settings.reuse_port
         self._departing: dict[int, _Departure] = {}  # by client
-        self._arriving: deque[float] = deque()  # when this broker has promised room
-        self._leaving: deque[float] = deque()  # when other brokers have promised room to this one
+        self._arriving: deque[float] = deque()  # when this broker has promised capacity
+        self._leaving: deque[float] = deque()  # when other brokers have promised it to this one
         self._is_closed = False
         if not clients.settings.keep_connections:
             clients.new_tally = partial(self._new_tally, is_from_start=True)
         clients.close_expired = self._close_expired
-        router.internal_handlers[ROOM] = self._on_room_request
+        router.internal_handlers[CAPACITY] = self._on_capacity_request
 
     def close(self) -> None:
         """Take no more connections from other brokers."""
@@ -130,7 +130,7 @@ class ConnectionMoves:
         return self._view.leader(slot_of_mailbox(address, self._view.slots))
 
     def on_round(self, session: Session, tally: RequestTally) -> None:
-        """After a round of counting: pause the counting, continue it, or ask for room."""
+        """After a round of counting: pause the counting, continue it, or ask for capacity."""
         if session.tally is not tally or session.id in self._departing:
             return
         leader = max(tally.counts, key=tally.counts.__getitem__)
@@ -147,8 +147,8 @@ class ConnectionMoves:
         elif should_move and self._is_due(tally):
             tally.tried_s = self.now_s()
             count = len(self._clients.sessions) - self._count_recent(self._leaving)
-            on_room = partial(self._on_room, session, tally)
-            self._router.request_node(leader, InternalRequest(ROOM, b"%d" % count, on_room))
+            on_capacity = partial(self._on_capacity, session, tally)
+            self._router.request_node(leader, InternalRequest(CAPACITY, b"%d" % count, on_capacity))
 
     def _pause_in_counting_s(
         self, session: Session, tally: RequestTally, *, is_elsewhere: bool
@@ -186,16 +186,16 @@ class ConnectionMoves:
     # --- Agreeing with the other broker -----------------------------------------------------------
 
     def _count_recent(self, times_s: deque[float]) -> int:
-        """Drop the promises of room that have expired, and return the number of the others."""
+        """Drop the promises of capacity that have expired, and return the number of the others."""
         while times_s and times_s[0] <= self.now_s() - RESERVED_S:
             times_s.popleft()
         return len(times_s)
 
-    def _on_room_request(
+    def _on_capacity_request(
         self, _slot: int, payload: bytes, done: Callable[[Mq9Error | None, bytes], None]
     ) -> None:
-        """Promise room to another broker if this one would not have too many clients then."""
-        clients, room = self._clients, _Room()
+        """Promise capacity to another broker if this one would not have too many clients then."""
+        clients, capacity = self._clients, _Capacity()
         count = len(clients.sessions) + self._count_recent(self._arriving)
         is_balanced = count < CLIENTS_RATIO_MAX * int(payload) + CLIENTS_SLACK
         is_accepting = not (
@@ -203,28 +203,28 @@ class ConnectionMoves:
         )
         if is_balanced and is_accepting and count + CLIENTS_SLACK < clients.max_connections:
             self._arriving.append(self.now_s())
-            room = _Room(self._address, self._sockets.own_path() if self._is_worker else "")
-        done(None, msgspec.msgpack.encode(room))
+            capacity = _Capacity(self._address, self._sockets.own_path() if self._is_worker else "")
+        done(None, msgspec.msgpack.encode(capacity))
 
-    def _on_room(
+    def _on_capacity(
         self, session: Session, tally: RequestTally, failure: Mq9Error | None, reply: bytes
     ) -> None:
-        """Suggest the broker that has promised room, or pass the socket if it has this address."""
-        room = _Room() if failure else msgspec.msgpack.decode(reply, type=_Room)
-        if not room.address or session.tally is not tally or not self._may_move(session):
+        """Suggest the broker that has promised capacity, or pass the socket if it is here."""
+        capacity = _Capacity() if failure else msgspec.msgpack.decode(reply, type=_Capacity)
+        if not capacity.address or session.tally is not tally or not self._may_move(session):
             return
         self._leaving.append(self.now_s())
-        if room.address != self._address:
+        if capacity.address != self._address:
             if subject := session.suggestion_subject():
-                session.reply(subject, b"", room.address.encode())
+                session.reply(subject, b"", capacity.address.encode())
             return
         # A plain client repeats nothing, so the tally must know all of its open requests.
         has_outlasted_waits = self.now_s() > tally.began_s + FETCH_WAIT_MS_MAX / 1000
         knows_all_requests = tally.is_from_start or has_outlasted_waits
-        if not room.path or not knows_all_requests:
+        if not capacity.path or not knows_all_requests:
             return
-        if self._can_pass(session) and self._sockets.can_reach(room.path):
-            self._depart(session, tally, room.path)
+        if self._can_pass(session) and self._sockets.can_reach(capacity.path):
+            self._depart(session, tally, capacity.path)
 
     def on_leaving(self, session: Session, tally: RequestTally) -> None:
         """Begin the departure of a client that has sent LEAVE."""

@@ -385,7 +385,7 @@ class Forwarder:
         return count, here, slot_here
 
     def _open_row(self, shard: int, slot: int, origin: Origin) -> SendRow | None:
-        """Return a row with room for more SENDs to a shard, or None without a link to its leader.
+        """Return a row that can take more SENDs to a shard, or None without a link to its leader.
 
         If the open row is full or has another origin, it is sent, and a new one replaces it.
         """
@@ -480,7 +480,7 @@ class Forwarder:
         is_long_poll = request.is_long_poll
         is_feed_fetch = _is_feed_fetch(request)
         takes_share = is_long_poll and client.id != 0 and not is_feed_fetch
-        exceeds_share = takes_share and not self.long_polls.has_room(client.account.name)
+        exceeds_share = takes_share and not self.long_polls.has_capacity(client.account.name)
         if self.in_flight >= FORWARDS_MAX or exceeds_share:
             raise error(
                 "LIMIT_EXCEEDED", reason=f"{FORWARDS_MAX} requests on their way to other brokers"

@@ -71,7 +71,7 @@ class Keepalives:
 
     def add(self, renewal: Renewal, account: str, done: OnRenewed) -> None:
         """Add a KEEPALIVE to the open batch. See `AllBrokers.keep_alive`."""
-        if not self.waiting.has_room(account):
+        if not self.waiting.has_capacity(account):
             raise error("LIMIT_EXCEEDED", reason=f"{KEEPALIVES_WAITING_MAX} heartbeats are waiting")
         self.waiting.add(account)
         if self._open is None:

@@ -53,7 +53,7 @@ class PendingRequests:
             self._bytes_of[slot] = 0
             self._places_of[slot] = Shares(FORWARD_WAITING_MAX)
         else:
-            has_place = first or self._places_of[slot].has_room(account)
+            has_place = first or self._places_of[slot].has_capacity(account)
             if not has_place or self._bytes_of[slot] + size > FORWARD_WAITING_BYTES_MAX:
                 return False
         if first:

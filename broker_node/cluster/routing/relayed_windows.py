@@ -1,7 +1,7 @@
 """Relays the windows of this broker's clients to the brokers that serve their mailboxes.
 
     client          its broker                 the leader of the slot
-    FETCH      -->  forwards the request  -->  waits for messages, and for room in the window
+    FETCH      -->  forwards the request  -->  waits for messages, and for capacity in the window
     message    <--  pushes each message   <--  sends messages; the request stays in flight
     MSG.DONE   -->  forwards it           -->  acknowledges the message
                     waits until the       <--  status 204: the request has used its credit,
@@ -84,7 +84,7 @@ class RelayedWindows:
         self._forward(window)
 
     def _repeat(self, request: Request) -> None:
-        """Forward a request now if this round has room, and otherwise in a later round."""
+        """Forward a request now if this round has capacity, and otherwise in a later round."""
         if not self._postpone(request):
             self._forward(request)
 

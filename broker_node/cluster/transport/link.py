@@ -33,7 +33,7 @@ from mq9.v1.peer_pb2 import PeerBatch
 class LinkLimits:
     """The limits of links. They are a parameter so that tests can reduce them."""
 
-    envelope_bytes: int = limits.PEER_MESSAGE_BYTES_MAX - 64  # room for tags and lengths
+    envelope_bytes: int = limits.PEER_MESSAGE_BYTES_MAX - 64  # space for tags and lengths
     backlog_bytes: int = limits.PEER_BACKLOG_BYTES_MAX
     hello_timeout_s: float = limits.PEER_HELLO_TIMEOUT_S
     hellos: int = limits.PEER_HELLOS_MAX
@@ -90,7 +90,7 @@ class _Lane:
         self._sealed: deque[bytes] = deque()  # complete batches
 
     def add(self, size: int) -> None:
-        """Make room for the next message or row in the open batch, and count it."""
+        """Make space for the next message or row in the open batch, and count it."""
         count = self._count
         if count >= limits.PEER_BATCH_ENVELOPES_MAX or (
             count and self._open_bytes + size > limits.PEER_BATCH_BYTES_MAX

@@ -135,7 +135,7 @@ def _may_overdraw(request: Request, body: AgentBody) -> bool:
     if is_known and not has_many and size <= _SMALL_CARD_BYTES:
         return True
     is_worker = is_known or "instance" in body.fields
-    return is_worker and partition.mailboxes.room.has_storage_overdraft(
+    return is_worker and partition.mailboxes.capacity.has_storage_overdraft(
         partition.durable, request.account.name, size
     )
 

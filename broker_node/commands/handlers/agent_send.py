@@ -33,7 +33,7 @@ from mq9.protocol.routing import Reason
 
 # After these errors, the message is certainly not stored. That does not hold for STORAGE_FULL,
 # because another replica may have stored it.
-_NO_ROOM: Final = ("MAILBOX_FULL", "LIMIT_EXCEEDED")
+_NO_CAPACITY: Final = ("MAILBOX_FULL", "LIMIT_EXCEEDED")
 # These errors are about the message, so no other agent is tried.
 _FOR_ALL_AGENTS: Final = ("INVALID_HEADER", "POLICY_VIOLATION")
 
@@ -142,4 +142,4 @@ class _RoutedSend(Request):
         if self.deadline_s:
             # The request has waited for a leader, so an earlier attempt may have reached another.
             return False
-        return isinstance(failure, RequestError) or failure.code in _NO_ROOM
+        return isinstance(failure, RequestError) or failure.code in _NO_CAPACITY

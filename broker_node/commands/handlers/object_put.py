@@ -7,7 +7,7 @@ from typing import Final
 from broker_node.commands.references import is_object_id
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.overdraft import check_task_room
+from broker_node.mailbox.tasks.overdraft import check_task_capacity
 from broker_node.mailbox.writing.unused import unused_of
 from broker_node.storage.object_rows import ObjectHead, object_digest
 from mq9.common.config.features import COUNTED_USERS, OBJECTS
@@ -47,8 +47,8 @@ def handle(request: Request) -> None:
     with backend.commit.atomic():
         if stored is None:
             _check_size(request, mailbox, head)
-            account = _check_room(request, mailbox)
-            # Making room deletes expired data, which can include this object.
+            account = _check_capacity(request, mailbox)
+            # Making space deletes expired data, which can include this object.
             if head is not None and objects.head(backend, mailbox.address, digest) is None:
                 raise error("OBJECT_NOT_FOUND", reason="its earlier parts have expired")
             objects.put(mailbox, digest, part, data, account)
@@ -100,8 +100,8 @@ def _check_size(request: Request, mailbox: Mailbox, head: ObjectHead | None) -> 
     )
 
 
-def _check_room(request: Request, mailbox: Mailbox) -> str | None:
-    """Raise an error unless the part has room, and return the account of the upload.
+def _check_capacity(request: Request, mailbox: Mailbox) -> str | None:
+    """Raise an error unless the part fits, and return the account of the upload.
 
     An upload with mq9-for-task belongs to accepted work, and may use the overdraft.
     """
@@ -112,7 +112,7 @@ def _check_room(request: Request, mailbox: Mailbox) -> str | None:
     unused_max = max(partition.settings.max_mailbox_bytes, OVERDRAFT_BYTES_MIN) * _UNVERIFIED_SHARE
     # Uploads have no owner token. As for a signal, the id of an open task is the proof.
     if task is not None and not task.head.has_ended:
-        check_task_room(partition.writer, mailbox, task, size)
+        check_task_capacity(partition.writer, mailbox, task, size)
         if task.head.overdraft_bytes:
             partition.tasks.store.stage(mailbox, task, None)
     elif is_for_task and unused_of(mailbox, account).size <= unused_max:

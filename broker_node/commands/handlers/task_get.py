@@ -314,7 +314,7 @@ def respond_after_move(request: Request, mailbox: Mailbox, moved_to: str, reply:
 def _can_store(partition: Partition, mailbox: Mailbox) -> bool:
     """Return whether a commit can succeed. A failed one would end the leases of the mailbox."""
     mailboxes, backend = partition.mailboxes, mailbox.backend
-    has_space = backend.is_writable or mailboxes.room.has_storage_overdraft(backend, "", 0)
+    has_space = backend.is_writable or mailboxes.capacity.has_storage_overdraft(backend, "", 0)
     return has_space and not (mailboxes.storage_failure or partition.has_moved())
 
 

@@ -171,7 +171,8 @@ def _append(
             request.finish(failure)
 
     if request_id and partition.writer.ids.find(mailbox, request_id) is not None:
-        on_checked(None)  # A repeated request stores nothing, so it needs no room in the session.
+        # A repeated request stores nothing, so it needs no capacity in the session.
+        on_checked(None)
         return
     partition.transfers.check(
         mailbox, (transfer.address,), on_checked, account=transfer.account, is_accepted=True

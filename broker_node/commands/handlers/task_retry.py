@@ -244,7 +244,7 @@ def _stage(
     partition, mailbox, corrected = request.partition, request.mailbox(), plan.corrected
     tasks = partition.tasks
     new_bytes = 0 if corrected is None else len(corrected.header) + len(corrected.payload)
-    # This comes first, because making room can evict the task or its input.
+    # This comes first, because making space can evict the task or its input.
     partition.writer.check_overdraft(mailbox, new_bytes)
     task = tasks.get(mailbox, task_id)
     check_retry(task, plan.if_generation)

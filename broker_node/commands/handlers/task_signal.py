@@ -13,7 +13,7 @@ from broker_node.commands.request import Request
 from broker_node.commands.task_names import audit_first_message, task_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.notes import Signal
-from broker_node.mailbox.tasks.overdraft import check_task_room
+from broker_node.mailbox.tasks.overdraft import check_task_capacity
 from broker_node.mailbox.tasks.signals import digest_of_id, find_signal
 from broker_node.mailbox.tasks.task_store import Task
 from broker_node.mailbox.tasks.wait_terms import check_name
@@ -87,7 +87,7 @@ def stage_signal(
     task = tasks.get_open(mailbox, task_id)
     tasks.signals.check_count(task)
     tags = check_content(request, mailbox, _first_header(request, mailbox, task), signal)
-    check_task_room(
+    check_task_capacity(
         partition.writer, mailbox, task, _ROW_BYTES + len(signal.name) + len(signal.value)
     )
     request.broker.counters.signals += 1

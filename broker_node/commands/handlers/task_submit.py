@@ -25,7 +25,7 @@ from broker_node.commands.routing.items import ItemRouter, addressed, need_of
 from broker_node.commands.routing.need import is_for_capability
 from broker_node.commands.sends import admit_with_objects, offer_of, with_copy
 from broker_node.mailbox.model import Mailbox, Transfer
-from broker_node.mailbox.tasks.overdraft import check_task_room
+from broker_node.mailbox.tasks.overdraft import check_task_capacity
 from broker_node.mailbox.tasks.task_options import TaskOptions
 from broker_node.mailbox.tasks.task_store import Task
 from broker_node.mailbox.tasks.tree import latest_node, node_id, node_name
@@ -185,7 +185,7 @@ class _Submission:
         """Stage the node at the parent, the child's message, and its copy for a session."""
         partition, mailbox, key = self.request.partition, self.mailbox, self.body.key
         assert child.opening is not None
-        check_task_room(partition.writer, mailbox, parent, _NODE_BYTES)
+        check_task_capacity(partition.writer, mailbox, parent, _NODE_BYTES)
         # A key that the content policy rejects is not stored, as readers of the tree would see it.
         shown_key = key if screen_reason(self.request, mailbox, key) == key else ""
         opening = partition.tasks.subtasks.add(

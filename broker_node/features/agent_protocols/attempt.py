@@ -131,7 +131,7 @@ class Attempt(Proxy):
             self._is_asking = False
             raise
         self._generation = task["generation"]
-        self._worker.room.wake()
+        self._worker.capacity.wake()
         return await self._answer_to(question)
 
     async def _answer_to(self, question: str) -> str | None:
@@ -164,7 +164,7 @@ class Attempt(Proxy):
                 self._outcome("retry", reason="the agent has gone offline"),
             )
         del self._worker.attempts[self]
-        self._worker.room.wake()
+        self._worker.capacity.wake()
 
     async def _run(self) -> None:
         """Call the agent, report the outcome, and close."""
@@ -214,7 +214,7 @@ class Attempt(Proxy):
                 {"after": task["generation"], "limit": 1, "max_wait_ms": WAIT_MS},
             )
             self.is_answered = self._is_asking and task["state"] == "submitted"
-            self._worker.room.wake()
+            self._worker.capacity.wake()
         self.is_canceled = True
         self.close()
 

@@ -127,7 +127,7 @@ class Proxy:
     def __init__(self, broker: Broker, client: Client) -> None:
         """Take one of the account's places for proxies. Raises LIMIT_EXCEEDED if none is left."""
         self._all = broker.parts[Proxies]
-        if not self._all.places.has_room(client.account.name):
+        if not self._all.places.has_capacity(client.account.name):
             raise error("LIMIT_EXCEEDED", reason="agents and calls of other agent protocols")
         self.broker = broker
         self.client = client
@@ -169,7 +169,7 @@ class Proxy:
         """
         if self.is_closed:
             return False
-        if size_bytes > 0 and not self._all.memory.has_room(self.port.account.name, size_bytes):
+        if size_bytes > 0 and not self._all.memory.has_capacity(self.port.account.name, size_bytes):
             return False
         self._all.memory.add(self.port.account.name, size_bytes)
         self._held_bytes += size_bytes

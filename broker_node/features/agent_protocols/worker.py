@@ -38,7 +38,7 @@ class Worker(Proxy, ABC):
         self.name = self.address = ""
         self.attempts: dict[Attempt, None] = {}  # an ordered set, which each leaves when it closes
         # It wakes `_fetch` when `_may_fetch` can have changed, as when an attempt ends or asks.
-        self.room: CoroutineQueue[None] = CoroutineQueue(broker)
+        self.capacity: CoroutineQueue[None] = CoroutineQueue(broker)
         self._changes: CoroutineQueue[None] = CoroutineQueue(broker)  # An item asks for a report.
         self._body: Json = {}  # for AGENT.REGISTER
         self._registered: Json | None = None  # the body that the registry has; None: unknown
@@ -121,7 +121,7 @@ class Worker(Proxy, ABC):
             await self._create_mailbox()
         self._registered = body
         self._is_online = True
-        self.room.wake()
+        self.capacity.wake()
 
     async def _create_mailbox(self) -> None:
         body = {
@@ -160,7 +160,7 @@ class Worker(Proxy, ABC):
         body = {"group_name": GROUP, "encoding": "text", "config": config}
         while True:
             while not self._may_fetch():
-                await self.room.get()
+                await self.capacity.get()
             try:
                 reply = await self.call(f"MSG.FETCH.{self.address}", body)
                 for message in reply["messages"]:
@@ -170,7 +170,7 @@ class Worker(Proxy, ABC):
                 await self.sleep(REPORT_S)  # until the agent is registered again
 
     def _may_fetch(self) -> bool:
-        """Whether the agent is online, and has room for a message or an answer in its mailbox."""
+        """Whether the agent is online, and its mailbox can take a message or an answer."""
         if not self._is_online:
             return False
         return not self._is_full() or any(each.is_answered for each in self.attempts)

@@ -202,7 +202,7 @@ class Federation:
                 self._inboxes.pop(partition).close()
 
     def _find_peer(self, name: bytes) -> Peer:
-        """Return the peer of a queue. One that has left --peers has no link and no room."""
+        """Return the peer of a queue. One that has left --peers has no link and no capacity."""
         text = name.decode()
         if text in self.peers:
             return self.peers[text]

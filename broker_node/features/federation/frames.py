@@ -4,7 +4,7 @@ Each direction is a stream of frames: the size as u32, and a `Call`, an `Answer`
 msgpack. An empty frame shows that the other side is alive.
 
 A frame is *bulk* (an ordinary batch) or *urgent* (everything else). A small urgent frame leaves at
-once. The others wait for room in the window (window.py), and travel in parts if they do not fit.
+once. The others wait for the window (window.py), and travel in parts if they do not fit.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ _PROBE: Final = _with_size(msgspec.msgpack.encode(Call(PROBE_ID, "PROBE", b"", b
 
 @dataclass(slots=True)
 class _Outgoing:
-    """An encoded frame that waits for room in the window."""
+    """An encoded frame that waits for capacity in the window."""
 
     data: bytes
     ids: list[int]
@@ -98,7 +98,9 @@ class FrameWriter:
     def send(self, frame: Call | Answer, *, is_bulk: bool = False) -> None:
         """Write a frame, or queue it."""
         # While a frame waits, the parts can shrink to their minimum.
-        whole_bytes_max = self._window.whole_bytes_max if self._window.has_room else PART_BYTES_MIN
+        whole_bytes_max = (
+            self._window.whole_bytes_max if self._window.has_capacity else PART_BYTES_MIN
+        )
         is_divided = self.may_divide and len(frame.body) > whole_bytes_max
         data = msgspec.msgpack.encode(msgspec.structs.replace(frame, id=0) if is_divided else frame)
         outgoing = _Outgoing(data, [frame.id], isinstance(frame, Answer), is_divided)
@@ -121,7 +123,7 @@ class FrameWriter:
 
     def flush(self) -> None:
         """Write waiting frames until the window is full."""
-        while (self._urgent or self._bulk) and self._window.has_room:
+        while (self._urgent or self._bulk) and self._window.has_capacity:
             self._turns += 1
             is_turn_of_bulk = not self._urgent or self._turns % _BULK_TURN == 0
             queue = self._bulk if is_turn_of_bulk and self._bulk else self._urgent

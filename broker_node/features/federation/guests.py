@@ -179,7 +179,7 @@ def _reply_if_started(request: Request, start: Start, mark: StartMark) -> bool:
 
 
 def _on_admitted(request: Request, start: Start, messages: list[NewMessage]) -> None:
-    """Commit the input of a guest together with its mark, if the mailbox has room."""
+    """Commit the input of a guest together with its mark, if the mailbox has capacity."""
     transfers = request.partition.transfers
     mailbox = request.mailbox()
     mark = _mark_of(request, start)

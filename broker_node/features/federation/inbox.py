@@ -1,8 +1,8 @@
 """The inbox of a partition: stores the batches of peers, each message once.
 
-A message needs what the SEND of a client needs: a grant of the peer's user, a mailbox with room,
-and the content policy. The commit that stores or refuses it also contains the mark of its stream.
-If an error can end by itself, the message and those after it wait at the sender.
+A message needs what the SEND of a client needs: a grant of the peer's user, a mailbox with
+capacity, and the content policy. The commit that stores or refuses it also contains the mark of its
+stream. If an error can end by itself, the message and those after it wait at the sender.
 
 A *mark* has the highest number that a mailbox has stored or refused of one stream of a peer. The
 sender repeats a batch until it has the receipt, and the inbox skips the numbers up to the mark.
@@ -210,7 +210,7 @@ class Inbox:
             mark = self.read_mark(key, value)
         except StorageError:
             return False
-        # Without the shorter time, one user of the peer could use up the room for marks with
+        # Without the shorter time, one user of the peer could use up the capacity for marks with
         # mailboxes that do not exist.
         keep_s = PEER_MARK_KEEP_S if mark.has_stored else _SWEEP_S
         return (
@@ -413,7 +413,7 @@ class _Arrival:
         )
 
     def _check_mailbox(self) -> _Steps:
-        """Raise an Mq9Error unless the mailbox exists and has room."""
+        """Raise an Mq9Error unless the mailbox exists and has capacity."""
         if self._missing is not None and not self._agent_address:
             raise self._missing.with_traceback(None)
         try:

@@ -220,12 +220,12 @@ class Outbox:
             )
         if not backend.is_writable:
             raise backend.refuse()
-        if not peer.outbox.has_room(account):
+        if not peer.outbox.has_capacity(account):
             raise error(
                 "UNAVAILABLE",
                 reason=f"the outbox for the cluster {peer.name} is full (--peer-max-bytes)",
             )
-        if not peer.has_room_for(address, account):
+        if not peer.has_capacity_for(address, account):
             raise error(
                 "UNAVAILABLE",
                 reason=f"this mailbox has used up its share of the outbox for the cluster "

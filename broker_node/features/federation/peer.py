@@ -1,8 +1,8 @@
 """One other cluster as this broker sees it: the way there, and the queues that wait for it.
 
 A queue with messages (a `Backlog`) asks for a *turn*, in which it may send one batch. The peer
-gives turns while it is reachable, and while the batches without a receipt leave room. Each receipt
-and each new link therefore calls `pump`.
+gives turns while it is reachable, and while the batches without a receipt leave capacity. Each
+receipt and each new link therefore calls `pump`.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Detour(Protocol):
 
 @holds(for_requests="batches_bytes")
 class _Traffic:
-    """The critical backlogs or the others. Neither kind takes the room of the other one."""
+    """The critical backlogs or the others. Neither kind takes the capacity of the other one."""
 
     def __init__(self) -> None:
         self.turns: TurnQueue[Backlog] = TurnQueue()
@@ -143,8 +143,8 @@ class Peer:
                 oldest_s = max(now_ms - backlog.oldest_ms, 0) / 1000
                 yield BlockedMailbox(name, obstacle, backlog.messages, backlog.size_bytes, oldest_s)
 
-    def has_room_for(self, address: bytes, account: str) -> bool:
-        """Return whether a further message for a mailbox leaves room for other mailboxes."""
+    def has_capacity_for(self, address: bytes, account: str) -> bool:
+        """Return whether a further message for a mailbox leaves space for other mailboxes."""
         if self.outbox.used < self.outbox.limit / 4:
             return True  # Then even the largest reserve fits.
         backlogs = self._by_address.get(address, ())
@@ -152,7 +152,7 @@ class Peer:
         average = size / max(sum(each.messages for each in backlogs), 1)
         # The new message itself takes about one average of the reserve.
         reserve = max(size / ACCOUNT_SHARE - size, 2 * average)
-        return self.outbox.has_room(account, int(reserve))
+        return self.outbox.has_capacity(account, int(reserve))
 
     # --- Calls ------------------------------------------------------------------------------------
 
@@ -177,7 +177,7 @@ class Peer:
     def call_for(self, account: str, call: Call, done: Answered) -> None:
         """Send a call for a client, unless its user has used up its share of open calls."""
         size = len(call.header) + len(call.body) + PEER_CALL_BYTES
-        if not self._calls.has_room(account, size):
+        if not self._calls.has_capacity(account, size):
             reason = f"too many requests wait for the cluster {self.name}, retry"
             done(error("UNAVAILABLE", reason=reason), b"")
             return
@@ -201,7 +201,7 @@ class Peer:
     def wait_for_turn(self, backlog: Backlog, account: str) -> None:
         """Queue a backlog for its turn.
 
-        It gets the turn when there is a way to the peer, and room on that way. Users alternate.
+        It gets the turn when there is a way to the peer, and capacity on that way. Users alternate.
         """
         if backlog not in self._in_turns:
             self._in_turns.add(backlog)
@@ -222,7 +222,7 @@ class Peer:
                 self._traffic(backlog.is_critical).turns.add("", backlog)
 
     def pump(self) -> None:
-        """Give turns while there is room."""
+        """Give turns while there is capacity."""
         self._give_turns(self._critical)
         self._give_turns(self._bulk)
 

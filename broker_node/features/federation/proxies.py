@@ -260,7 +260,7 @@ class Proxies:
         if proxy.has_arrived and reported.is_older_than(old):
             return  # The peer has repeated a batch.
         proxy.has_arrived = True
-        proxy.outcome = outcome if self.store.has_room(proxy, outcome) else b""
+        proxy.outcome = outcome if self.store.has_capacity(proxy, outcome) else b""
         proxy.node = replace(
             reported, id=old.id, parent=old.parent, key=old.key, address=old.address, task=old.task
         )

@@ -164,12 +164,12 @@ class ProxyStore:
 
     # --- The quota for outcomes -------------------------------------------------------------------
 
-    def has_room(self, proxy: Proxy, outcome: bytes) -> bool:
+    def has_capacity(self, proxy: Proxy, outcome: bytes) -> bool:
         """Whether a proxy may keep an outcome. Otherwise its parent reads that from the peer."""
         charge = self._charge_for(proxy, outcome)
         if charge is None or outcome == proxy.outcome:
             return True
-        return charge.quota.has_room(charge.account, charge.size_bytes)
+        return charge.quota.has_capacity(charge.account, charge.size_bytes)
 
     def _charge_for(self, proxy: Proxy, outcome: bytes) -> _Charge | None:
         _, _, cluster = proxy.node.address.rpartition(b"@")

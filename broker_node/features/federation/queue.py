@@ -595,7 +595,7 @@ class Queue:
         return partial(self._retry, obstacle) if obstacle else self.wake
 
     def _prepare_mailbox(self, source: Mailbox, address: bytes, done: Done) -> None:
-        """Create the mailbox for refused messages if it is missing, and check that it has room."""
+        """Create the mailbox for refused messages if it is missing, and check its capacity."""
         transfers = self._partition.transfers
 
         def on_created(failure: Mq9Error | None) -> None:

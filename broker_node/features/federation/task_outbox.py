@@ -43,7 +43,7 @@ class TaskOutbox:
         if not self._partition.transfers.is_remote(address):
             return  # The cluster has left --peers.
         peer = self.peer_of(address)
-        if peer.is_connected and peer.outbox.has_room(""):
+        if peer.is_connected and peer.outbox.has_capacity(""):
             self.send_note(lane, address, note)
 
     def send(self, lane: Lane, transfer: Transfer) -> None:

@@ -80,7 +80,7 @@ class SendWindow:
         return max(self.size_bytes - (self._written - self._confirmed), self.part_bytes)
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether a further part may be written. If not, the answer to a probe will follow."""
         return self._written - self._confirmed < self.size_bytes or not self._probes
 

@@ -235,7 +235,7 @@ class Schedules(PartitionPart):
                 )
         growth = self.store.message_growth(mailbox, name, message)
         if growth > 0:
-            self._writer.check_room(mailbox, growth)
+            self._writer.check_capacity(mailbox, growth)
         self.store.change(mailbox, name, old, new, message)
         self._mailboxes.stops.forget(RUNS, mailbox.address, name.decode())
         return new, old is None
@@ -254,7 +254,7 @@ class Schedules(PartitionPart):
                 "LIMIT_EXCEEDED",
                 reason=f"{count} schedules of one mailbox, of which each user has a share",
             )
-        if account and not self._places.has_room(account):
+        if account and not self._places.has_capacity(account):
             raise error(
                 "LIMIT_EXCEEDED",
                 reason=f"{SCHEDULES_MAX} schedules on one broker, or the share of one user",

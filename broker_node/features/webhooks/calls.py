@@ -70,7 +70,7 @@ class WebhookCalls:
         self._begin_next()
 
     def _begin_next(self) -> None:
-        """Begin waiting calls while there is room. Each moves its account to the end."""
+        """Begin waiting calls while there is capacity. Each moves its account to the end."""
         while self._running.used < WEBHOOK_CALLS_MAX and self._begun < _BEGUN_PER_TURN:
             account = self._next_account()
             if account is None:

@@ -270,13 +270,13 @@ class Webhooks(PartitionPart):
         """
         watch = self._watch_of(mailbox.backend, mailbox.id)
         backend = mailbox.backend
-        can_store = backend.is_writable and backend.has_room(
+        can_store = backend.is_writable and backend.has_capacity(
             mailbox.definition.account, len(webhook.url)
         )
         if not can_store:
             raise backend.refuse()
         needs_place = watch is None or watch.webhook.account != webhook.account
-        if needs_place and not self.calls.webhooks.has_room(webhook.account):
+        if needs_place and not self.calls.webhooks.has_capacity(webhook.account):
             raise error(
                 "LIMIT_EXCEEDED",
                 reason=f"{WEBHOOKS_MAX} webhooks on one broker, or the share of one user",

@@ -201,17 +201,17 @@ class Contexts:
         done: ReplyDone,
         session: Mailbox,
     ) -> Scan:
-        room = request.budget - FRAME_BYTES
-        summary_id, summary = yield from self._summary(session, history, room // 2 - 1)
+        budget = request.budget - FRAME_BYTES
+        summary_id, summary = yield from self._summary(session, history, budget // 2 - 1)
         excerpts = {summary_id: summary} if summary else {}
         if summary:
-            room -= len(summary) + 1
+            budget -= len(summary) + 1
 
         while True:
             ranking = history.index.rank(request.text, vectors)
             ranking.exclude(ranking.positions_of(summary_id))
             yield 1 + len(ranking) // _PASSAGES_PER_ROW
-            selection = Selection(ranking, room)
+            selection = Selection(ranking, budget)
             yield from selection.fill()
             quoted = yield from self._quote(session, history, selection)
             if quoted is not None:
@@ -243,7 +243,7 @@ class Contexts:
         """Return the excerpts of a selection by their ids, in order.
 
         None means that a chosen message has just been removed. The index then has it no longer, so
-        the next selection gives its room to others.
+        the next selection gives its space to others.
         """
         excerpts: dict[int, bytes] = {}
         is_complete = True

@@ -147,7 +147,7 @@ class Histories:
         model takes too long.
         """
         jobs = self._with_query if query else self._without_query
-        if not jobs.has_room(account):
+        if not jobs.has_capacity(account):
             done(None)
             return
         waiting, digests = [done], list(texts)

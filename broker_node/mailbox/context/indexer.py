@@ -146,8 +146,8 @@ class SessionIndexer:
             stored_ids = yield from _stored_ids(session, ids)
             history.index.remove_missing(stored_ids, ids)
         history.known_removals, history.checked_id = removals, last_id
-        has_room_again = history.index.keyword_bytes < CONTEXT_INDEX_BYTES_MAX // 2
-        if history.dropped_id and has_room_again:
+        has_capacity_again = history.index.keyword_bytes < CONTEXT_INDEX_BYTES_MAX // 2
+        if history.dropped_id and has_capacity_again:
             history.unread.insert(0, range(1, history.dropped_id + 1))
             history.dropped_id = 0
 

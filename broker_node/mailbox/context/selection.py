@@ -15,18 +15,18 @@ from broker_node.registry.passage import Passage
 if TYPE_CHECKING:
     from broker_node.registry.passage_index import PassageRanking
 
-# Of the room, for the latest messages: "Change it to the evening one" has no words to search for.
+# Of the space, for the latest messages: "Change it to the evening one" has no words to search for.
 _LATEST_SHARE: Final = 0.15
 _ROWS_PER_CHOICE: Final = 5  # one choice takes about as long as reading so many rows
 
 
 class Selection:
-    """The passages of one context. Their excerpts never take more than the given room."""
+    """The passages of one context. Their excerpts never take more than the given space."""
 
-    def __init__(self, ranking: PassageRanking, room: int) -> None:
+    def __init__(self, ranking: PassageRanking, budget: int) -> None:
         self._ranking = ranking
-        self._room = room
-        self._left = room
+        self._budget = budget
+        self._left = budget
         self._chosen: dict[int, Passage] = {}  # by position
         self._quoted_ids: set[int] = set()
 
@@ -41,10 +41,10 @@ class Selection:
         return [list(group) for _, group in groupby(passages, lambda each: each.msg_id)]
 
     def _take_latest(self) -> Iterator[int]:
-        """Take messages from the end of the session, until they have their share of the room.
+        """Take messages from the end of the session, until they have their share of the space.
 
         The last exchange may exceed the share, because "Book the last one" needs all of it. The
-        agent's last answer can take all the room, and the last other message half of it. One that
+        agent's last answer can take all the space, and the last other message half of it. One that
         is even longer gives only its ending.
         """
         roles_seen: set[bool] = set()
@@ -55,7 +55,7 @@ class Selection:
             size = passage.overhead_bytes + self._ranking.text_bytes(positions)
             is_last_exchange = passage.is_by_agent not in roles_seen
             if not is_last_exchange:
-                allowance = int(self._room * _LATEST_SHARE) - (self._room - self._left)
+                allowance = int(self._budget * _LATEST_SHARE) - (self._budget - self._left)
             elif passage.is_by_agent:
                 allowance = self._left
             else:

@@ -50,7 +50,7 @@ class SessionTurns:
 
         It must lead to `end` or `reject`. Raises LIMIT_EXCEEDED.
         """
-        if not self._waiting.has_room(turn.account, turn.size_bytes + _REQUEST_BYTES):
+        if not self._waiting.has_capacity(turn.account, turn.size_bytes + _REQUEST_BYTES):
             raise error("LIMIT_EXCEEDED", reason="messages that wait for their context; retry")
         self._waiting.add(turn.account, turn.size_bytes + _REQUEST_BYTES)
         turns = self._turns.setdefault(key, deque())

@@ -264,7 +264,7 @@ class AckProcessor:
             _confirm_when_durable(mailbox, done)
         else:
             done(None)
-        self.fetcher.on_room(mailbox, group)
+        self.fetcher.on_capacity(mailbox, group)
 
     def _commit_later(self, mailbox: Mailbox) -> None:
         """Commit the mailbox's staged ACKs with the next other change, or after COMMIT_S."""
@@ -355,7 +355,7 @@ class AckProcessor:
                 self.fetcher.leases.store(mailbox, group, delivery)
             self._commit_later(mailbox)
         self.nack(mailbox, group, deliveries, 0)
-        self.fetcher.on_room(mailbox, group)
+        self.fetcher.on_capacity(mailbox, group)
 
     def _return(
         self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], ack: Ack, done: Done
@@ -375,7 +375,7 @@ class AckProcessor:
             delay_s = self._delay_s(definition, delivery, ack)
             self._store_return(mailbox, group, delivery, ack, delay_s)
             self.nack(mailbox, group, [delivery], delay_s)
-        self.fetcher.on_room(mailbox, group)
+        self.fetcher.on_capacity(mailbox, group)
         self._report_return(mailbox, group, deliveries, ack)
         mailbox.after_ack_commit(done)
 

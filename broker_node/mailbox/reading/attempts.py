@@ -3,9 +3,9 @@
 A sender can lower the time limit and `max_deliver` of the mailbox, but not raise them, because the
 workers belong to the mailbox's owner. leases.py enforces the limits.
 
-A group has room for UNACKED_PER_GROUP_MAX messages, including those that wait for a retry. Once
-half of that is in use, the group is *crowded*, and no sender may keep more of the room: its pauses
-are capped at those of the mailbox, and a retry gets at least one lease time.
+A group has capacity for UNACKED_PER_GROUP_MAX messages, including those that wait for a retry. Once
+half of that is in use, the group is *crowded*, and no sender may keep more of the capacity: its
+pauses are capped at those of the mailbox, and a retry gets at least one lease time.
 """
 
 from __future__ import annotations

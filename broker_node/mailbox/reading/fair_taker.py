@@ -104,7 +104,7 @@ class FairTaker:
         pace = self._pace_of(mailbox, group) if rate else None
         if pace is not None:
             batch.limit = min(wanted, pace.allowed(rate, self._clock.monotonic_s()))
-        unacked_before = group.unacked_count  # A later tier can make room in a full group.
+        unacked_before = group.unacked_count  # A later tier can make space in a full group.
         try:
             self._take_tiers(mailbox, group, fair, batch)
         except (StorageError, NotLoaded) as failure:
@@ -235,7 +235,7 @@ class FairTaker:
                 return
             if cursor.last_delivered_id >= mailbox.visible_id:
                 fair.turns.pop(tier, None)
-            count = min(batch.room, UNACKED_PER_GROUP_MAX - group.unacked_count)
+            count = min(batch.capacity, UNACKED_PER_GROUP_MAX - group.unacked_count)
             rows = reach_in_order(mailbox, group, tier, max(count, 0))
             if not rows:
                 return
@@ -325,7 +325,7 @@ class FairTaker:
 
 
 def _can_reach_ahead(group: Group, tier: int) -> bool:
-    """Whether the group has room for another delivery and another unread range."""
+    """Whether the group has capacity for another delivery and another unread range."""
     return (
         group.unacked_count < UNACKED_PER_GROUP_MAX
         and len(group.tiers[tier].unread_ranges) < FAIR_GAPS_MAX

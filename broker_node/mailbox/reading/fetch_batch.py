@@ -122,7 +122,7 @@ class FetchBatch:
         self.is_key_limited = False  # A message has to wait because of `key_limit`.
 
     @property
-    def room(self) -> int:
+    def capacity(self) -> int:
         """How many messages the batch may still add."""
         return self.limit - len(self.messages)
 

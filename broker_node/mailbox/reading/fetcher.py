@@ -234,8 +234,8 @@ class Fetcher:
             self._search(poll)
             return True
         self._on_found(group, poll, batch)
-        # An empty batch says nothing about the group if the request had no room.
-        if batch.messages or not batch.room or _has_reserved(group, poll):
+        # An empty batch says nothing about the group if the request had no capacity.
+        if batch.messages or not batch.capacity or _has_reserved(group, poll):
             return True
         if params.tiers != ALL_TIERS:
             _park_if_filtered(poll, group)
@@ -271,7 +271,7 @@ class Fetcher:
             poll.window.credit.use(batch.messages)
         deliver = batch.when_durable(mailbox, partial(self._deliver, group, poll, batch.lease))
         deliver(None, batch.messages)
-        if batch.room and not group.has_read(mailbox.visible_id):
+        if batch.capacity and not group.has_read(mailbox.visible_id):
             self.wake(mailbox, group)
 
     # --- Windows ----------------------------------------------------------------------------------
@@ -339,7 +339,7 @@ class Fetcher:
                 skipped.add(kind_of(poll))
             elif poll.params.presence.is_silent and not poll.is_searching:
                 self._wait_for_life(poll)
-            elif (group := mailbox.groups.get(name)) is None or self._room(group, poll) > 0:
+            elif (group := mailbox.groups.get(name)) is None or self._capacity(group, poll) > 0:
                 skipped.add(name)  # The request has the next turn, which no window may take.
         parking = mailbox.waiters.parking
         has_unread = parking is not None and parking.has_unread
@@ -359,7 +359,7 @@ class Fetcher:
         group = self.groups.find(mailbox, params.group)
         if group is None or not group.is_start_durable or not group.has_read(msg_id - 1):
             return False
-        if self._room(group, poll) <= 0 or group.unacked_count >= UNACKED_PER_GROUP_MAX:
+        if self._capacity(group, poll) <= 0 or group.unacked_count >= UNACKED_PER_GROUP_MAX:
             _park_if_full(poll, group)
             return False
         is_paused = mailbox.definition.pause and self.pauses.hold_back(mailbox)
@@ -394,7 +394,7 @@ class Fetcher:
         return True
 
     @staticmethod
-    def _room(group: Group, poll: LongPoll) -> int:
+    def _capacity(group: Group, poll: LongPoll) -> int:
         """Return how many messages the client can take now."""
         window = poll.window
         if window is None:
@@ -407,8 +407,8 @@ class Fetcher:
             return 0
         return window.size - group.held_by(poll.params.owner, window.name)
 
-    def on_room(self, mailbox: Mailbox, group: Group) -> None:
-        """Serve the windows of a mailbox, which may have room after an ACK or a return."""
+    def on_capacity(self, mailbox: Mailbox, group: Group) -> None:
+        """Serve the windows of a mailbox, which may have capacity after an ACK or a return."""
         if mailbox.waiters.windows and not group.has_read(mailbox.visible_id):
             self.wake(mailbox, group)
 
@@ -494,7 +494,7 @@ class Fetcher:
                 self._on_found(group, poll, batch)
                 if group.returned != returned_before:
                     self.wake(mailbox)  # A delivery has returned behind the search.
-                elif not batch.messages and batch.room and not _has_reserved(group, poll):
+                elif not batch.messages and batch.capacity and not _has_reserved(group, poll):
                     poll.is_drained = not is_crowded(group)
                     _park_if_filtered(poll, group)
                 yield batch.rows_skipped + len(batch.messages)
@@ -510,13 +510,13 @@ class Fetcher:
             self.groups.on_used(mailbox, group, self.mailboxes.clock.wall_ms())  # for `group_keep`
             return FetchBatch(params._replace(limit=0), Lease(params.owner), 0)
         if poll.window is not None:
-            room = self._room(group, poll)
-            if room <= 0:
+            capacity = self._capacity(group, poll)
+            if capacity <= 0:
                 _park_if_full(poll, group)
                 return FetchBatch(params._replace(limit=0), Lease(params.owner), 0)
             # Each attempt has its own token, so that an ACK cannot count for a later delivery.
             params = params._replace(
-                limit=room, fence=poll.window.new_fence(), request=client_key(params.request)
+                limit=capacity, fence=poll.window.new_fence(), request=client_key(params.request)
             )
         elif params.shares:
             others = count_sharing(poll)
@@ -791,7 +791,7 @@ def _end_turn(poll: LongPoll) -> None:
 
 
 def _park_if_full(poll: LongPoll, group: Group) -> None:
-    """Park a window that has no room because of its leases, and not of its socket or credit."""
+    """Park a window that has no capacity because of its leases, and not of its socket or credit."""
     window, parking = poll.window, parking_for(poll)
     if window and parking and group.held_by(poll.params.owner, window.name) >= window.size:
         parking.park_full(poll, group)

@@ -202,5 +202,5 @@ class FixedTags:
 
 def _may_check_ahead(mailbox: Mailbox, cursor: TierCursor) -> bool:
     # A matching message precedes each range, so more ranges would not change the counted lag.
-    has_room = len(cursor.unread_ranges) <= GROUP_LAG_COUNT_MAX
-    return has_room and cursor.all_checked_at < mailbox.visible_id
+    has_capacity = len(cursor.unread_ranges) <= GROUP_LAG_COUNT_MAX
+    return has_capacity and cursor.all_checked_at < mailbox.visible_id

@@ -46,7 +46,7 @@ from broker_node.storage.layout import (
 )
 from broker_node.storage.receipts import Range, Receipt
 from broker_node.storage.records import seal, unseal
-from mq9.common.base.shares import has_room
+from mq9.common.base.shares import has_capacity
 from mq9.common.config.limits import (
     FETCH_BYTES_MAX,
     GROUP_LAG_COUNT_MAX,
@@ -201,7 +201,7 @@ class GroupStore:
     def create_group(self, mailbox: Mailbox, old: Group | None, params: FetchParams) -> Group:
         """Create the group of `params`, in place of `old` if given. Raises LIMIT_EXCEEDED."""
         if old is None:
-            _check_room_for_group(mailbox, params.account)
+            _check_capacity_for_group(mailbox, params.account)
         floor = self.start_of(mailbox, params, inclusive=old is None)
         if old is not None:
             self.remove(mailbox, old)
@@ -377,10 +377,10 @@ class GroupStore:
         return unread
 
 
-def _check_room_for_group(mailbox: Mailbox, account: str) -> None:
-    """Raise LIMIT_EXCEEDED if the mailbox has no room for another group of this account."""
+def _check_capacity_for_group(mailbox: Mailbox, account: str) -> None:
+    """Raise LIMIT_EXCEEDED if the mailbox has no capacity for another group of this account."""
     owners = (group.account for group in mailbox.groups.values())
-    if has_room(account, GROUPS_PER_MAILBOX_MAX, len(mailbox.groups), owners):
+    if has_capacity(account, GROUPS_PER_MAILBOX_MAX, len(mailbox.groups), owners):
         return
     reason = f"{GROUPS_PER_MAILBOX_MAX} groups in one mailbox"
     if len(mailbox.groups) < GROUPS_PER_MAILBOX_MAX:

@@ -76,19 +76,19 @@ class KeyTurns:
         If the index is long, False is not final: the next call continues to read it.
         """
         reached_id = self._cursor.last_delivered_id
-        has_room = self._group.unacked_count < UNACKED_PER_GROUP_MAX
+        has_capacity = self._group.unacked_count < UNACKED_PER_GROUP_MAX
         rows = 0
         while True:
             for digest, queue in self._queues.items():
                 if queue.returned:
                     return True
-                has_new = has_room and max(queue.after_id, reached_id) < queue.last_id
+                has_new = has_capacity and max(queue.after_id, reached_id) < queue.last_id
                 if has_new and (places is None or not places.is_full(digest)):
                     return True
-            if not has_room or rows >= SCAN_ROWS or self._seen_id >= self._mailbox.visible_id:
+            if not has_capacity or rows >= SCAN_ROWS or self._seen_id >= self._mailbox.visible_id:
                 return False
             if len(self._queues) >= FAIR_KEYS_MAX:
-                return True  # Only a FETCH can make room for more keys.
+                return True  # Only a FETCH can make space for more keys.
             rows += self._find_keys()
 
     def deliveries(self, batch: FetchBatch) -> Iterator[Delivery]:

@@ -805,7 +805,7 @@ class Leases:
         else:
             stored.request, stored.lease, stored.tenure, stored.index = b"", None, None, 0
         if reason:
-            earlier = stored.attempts[1 - ATTEMPTS_KEPT :]  # This leaves room for the new entry.
+            earlier = stored.attempts[1 - ATTEMPTS_KEPT :]  # This leaves space for the new entry.
             stored.attempts = [*earlier, (self.mailboxes.clock.wall_ms(), reason)]
         return stored
 

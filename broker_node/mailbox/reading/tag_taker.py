@@ -48,12 +48,13 @@ class TagTaker:
     def take(self, offer: Offer, offer_new: OfferNew) -> None:
         """Offer READY deliveries and matching new messages, until the batch is full."""
         mailbox, batch, cursor = self._mailbox, self._batch, self._cursor
-        rows_max = min(batch.room, _CHUNK)  # The next rows often match. Longer searches read more.
+        # The next rows often match. Longer searches read more.
+        rows_max = min(batch.capacity, _CHUNK)
         while not batch.is_full:
             ready = self._filters.next_ready(self._tier, cursor)
             until_id = min(ready.msg_id - 1, mailbox.visible_id) if ready else mailbox.visible_id
             cursor.read_id = self._group.tiers[self._tier].unread_after(cursor.read_id)
-            if cursor.read_id < until_id and self._has_room():
+            if cursor.read_id < until_id and self._has_capacity():
                 self._read(until_id, rows_max, offer_new)
                 rows_max = min(2 * rows_max, _CHUNK)
             elif ready is not None:
@@ -61,7 +62,7 @@ class TagTaker:
             else:
                 return
 
-    def _has_room(self) -> bool:
+    def _has_capacity(self) -> bool:
         return self._group.unacked_count < UNACKED_PER_GROUP_MAX
 
     def _examine(self, delivery: Delivery, offer: Offer) -> None:
@@ -102,7 +103,7 @@ class TagTaker:
             offer_new(self._mailbox, self._group, delivery, message, batch)
         else:
             batch.rows_skipped += 1
-        return not batch.is_full and self._has_room()
+        return not batch.is_full and self._has_capacity()
 
     def _reach_earlier(self, digest: bytes, msg_id: int) -> bool:
         """Make some earlier messages of a fair key READY. Return False if none was left."""

@@ -173,7 +173,7 @@ class Taker:
                 return False
             if batch.is_full:
                 return False
-            # A full group reads no new messages, even if a later tier makes room again.
+            # A full group reads no new messages, even if a later tier makes space again.
             was_full |= group.unacked_count >= UNACKED_PER_GROUP_MAX
         return not was_full
 
@@ -306,7 +306,7 @@ class Taker:
             and group.unacked_count < UNACKED_PER_GROUP_MAX
         ):
             after_id = cursor.last_delivered_id
-            rows = committed_rows(mailbox, tier, after_id, until_id, batch.room, batch.budget)
+            rows = committed_rows(mailbox, tier, after_id, until_id, batch.capacity, batch.budget)
             if not rows:
                 cursor.last_delivered_id = until_id
                 return

@@ -1,6 +1,6 @@
 """Counts and limits the requests that wait for messages or for tasks, on the whole broker.
 
-Each connection and each account has a limit of its own, so that there is always room for other
+Each connection and each account has a limit of its own, so that there is always capacity for other
 clients. Two kinds of requests are counted separately from ordinary ones:
 
 - The feeds of extensions, because they wait for as long as their client is connected.
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from broker_node.base.holdings import holds
 from broker_node.mailbox.model import ConnectionId, Mailbox
-from mq9.common.base.shares import Shares, has_room
+from mq9.common.base.shares import Shares, has_capacity
 from mq9.common.config.limits import (
     FEEDS_MAX,
     FEEDS_PER_MAILBOX_MAX,
@@ -55,13 +55,13 @@ class WaitLimiter:
         )
         if not params.feed:
             ordinary = len(mailbox.waiters.long_polls) - feeds
-            if not has_room(account, WAITERS_PER_MAILBOX_MAX, ordinary, owners):
+            if not has_capacity(account, WAITERS_PER_MAILBOX_MAX, ordinary, owners):
                 raise too_many_waits()
             self.begin(params.owner, account)
             return
 
-        mailbox_has_room = has_room(account, FEEDS_PER_MAILBOX_MAX, feeds, owners)
-        if not mailbox_has_room or not self._feeds.has_room(account):
+        mailbox_has_capacity = has_capacity(account, FEEDS_PER_MAILBOX_MAX, feeds, owners)
+        if not mailbox_has_capacity or not self._feeds.has_capacity(account):
             raise too_many_waits()
         self._feeds.add(account)
         self._feeds_of[mailbox] += 1
@@ -78,7 +78,7 @@ class WaitLimiter:
 
     def begin_watch(self, account: str) -> None:
         """Count a request that waits for a task or a task group. Raises LIMIT_EXCEEDED."""
-        if not self._watches.has_room(account):
+        if not self._watches.has_capacity(account):
             raise error(
                 "LIMIT_EXCEEDED",
                 reason=f"{self._watches.used} requests wait for tasks on this broker",
@@ -92,7 +92,7 @@ class WaitLimiter:
     def begin(self, owner: ConnectionId, account: str) -> None:
         """Count an ordinary waiting request. Raises LIMIT_EXCEEDED."""
         is_connection_full = self._of_connection[owner] >= WAITERS_PER_CONNECTION_MAX
-        if is_connection_full or not self._shares.has_room(account):
+        if is_connection_full or not self._shares.has_capacity(account):
             raise too_many_waits()
         self._of_connection[owner] += 1
         self._shares.add(account)
@@ -106,5 +106,5 @@ class WaitLimiter:
 
 
 def too_many_waits() -> Exception:
-    """Return the error for a request that has no room to wait."""
+    """Return the error for a request that cannot wait for lack of capacity."""
     return error("LIMIT_EXCEEDED", reason="requests waiting for messages")

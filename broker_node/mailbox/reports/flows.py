@@ -118,7 +118,7 @@ class Flows:
         self._number, self._flows, self._by_account = number, {}, Counter()
 
     def _open(self, key: _Key, mailbox: Mailbox, now_ms: int) -> bool:
-        """Add a flow, if the account of the mailbox has room for it."""
+        """Add a flow, if the account of the mailbox has capacity for it."""
         report, account = self._intervals[self._number], mailbox.definition.account
         own = self._by_account[account]
         if own >= share_of_one(FLOWS_MAX, len(self._flows) - own):

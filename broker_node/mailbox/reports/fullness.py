@@ -129,17 +129,17 @@ class FullnessReporter:
 
 
 def _alarming_percent(partition: Partition, mailbox: Mailbox) -> int:
-    """Return the needed percentage of the mailbox's limit, or 0 if it has enough room."""
+    """Return the needed percentage of the mailbox's limit, or 0 if it has enough capacity."""
     # Streams and the queues of MQTT have their own rules for old messages.
     if mailbox.definition.stream or mailbox.definition.is_hidden:
         return 0
-    room = partition.mailboxes.room
-    of_bytes = 100 * mailbox.size_bytes // room.bytes_max
+    capacity = partition.mailboxes.capacity
+    of_bytes = 100 * mailbox.size_bytes // capacity.bytes_max
     if of_bytes >= ALERT_PERCENT:
-        of_bytes = 100 * partition.retention.needed_bytes(mailbox) // room.bytes_max
-    of_messages = 100 * mailbox.limited_messages // room.messages_max
+        of_bytes = 100 * partition.retention.needed_bytes(mailbox) // capacity.bytes_max
+    of_messages = 100 * mailbox.limited_messages // capacity.messages_max
     if of_messages >= ALERT_PERCENT:
-        of_messages = 100 * partition.retention.needed_messages(mailbox) // room.messages_max
+        of_messages = 100 * partition.retention.needed_messages(mailbox) // capacity.messages_max
     percent = max(of_bytes, of_messages)
     return percent if percent >= ALERT_PERCENT else 0
 

@@ -300,7 +300,7 @@ class LagReporter:
         stat = self._store.stat()
         self.is_disk_full = not stat.writable
         self.used_bytes = stat.used_bytes
-        self.spare_bytes = max(stat.room_bytes - stat.watermark_bytes, 0)
+        self.spare_bytes = max(stat.free_space_bytes - stat.watermark_bytes, 0)
         self.changed.limit()
         self._unread.step(served)
         self._fullness.step()

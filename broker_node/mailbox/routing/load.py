@@ -124,7 +124,7 @@ def _is_working(group: Group) -> bool:
 def _refusal(writer: MessageWriter, mailbox: Mailbox) -> tuple[str, str] | None:
     """Return the code and text of the error that a new message would get, if any."""
     try:
-        writer.check_room(mailbox, 0)
+        writer.check_capacity(mailbox, 0)
     except CapacityError as failure:
         return failure.code, failure.text
     return None

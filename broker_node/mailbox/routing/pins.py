@@ -209,7 +209,7 @@ class Pins:
         """Raise the error of the backend if it cannot store a new pin."""
         if self._backend.is_writable:
             return
-        if not self._mailboxes.room.has_storage_overdraft(self._backend, "", 0):
+        if not self._mailboxes.capacity.has_storage_overdraft(self._backend, "", 0):
             raise self._backend.refuse()
 
     # --- Rows -------------------------------------------------------------------------------------

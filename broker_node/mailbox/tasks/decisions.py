@@ -12,7 +12,7 @@ from typing import Final
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.inputs import Inputs
 from broker_node.mailbox.tasks.ledger import missing_task
-from broker_node.mailbox.tasks.overdraft import check_task_room
+from broker_node.mailbox.tasks.overdraft import check_task_capacity
 from broker_node.mailbox.tasks.steps import Step, Steps
 from broker_node.mailbox.tasks.task_store import Task, TaskStore
 from broker_node.mailbox.tasks.versions import WorkerVersions
@@ -88,7 +88,7 @@ class Decisions:
 
         rows = [Step(kind=REPAIR, name=decision, key=head.pause.call)]
         self._steps.check_count(task, rows)
-        check_task_room(self._writer, mailbox, task, self._steps.size_of(rows))
+        check_task_capacity(self._writer, mailbox, task, self._steps.size_of(rows))
         head.ensure_log().has_sealed_decision = self._is_sealed(mailbox, task)
         self._steps.append(mailbox, task, rows, link=None)
         self._versions.end_pause(mailbox, task, reason=_EVENT_REASONS[decision])

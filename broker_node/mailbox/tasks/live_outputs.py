@@ -84,7 +84,7 @@ class LiveOutputs:
         entry.output.add(parts)
         self._counters.output_parts += len(parts)
         self._count(entry)
-        while not self.memory.has_room(entry.account, 0):
+        while not self.memory.has_capacity(entry.account, 0):
             largest_account = max(self._order, key=self.memory.of)
             self._evict(next(iter(self._order[largest_account])))
 

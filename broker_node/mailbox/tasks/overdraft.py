@@ -1,4 +1,4 @@
-"""Room for the work of a task that the broker has accepted, also beyond the limits.
+"""Capacity for the work of a task that the broker has accepted, also beyond the limits.
 
 A backlog could take the space that its own tasks need to finish. So accepted work may exceed a
 limit by a shared overdraft. Beyond that, each task has a small allowance of its own, so that one
@@ -18,13 +18,13 @@ from mq9.common.config.limits import (
 )
 
 
-def check_task_room(writer: MessageWriter, mailbox: Mailbox, task: Task, size: int) -> None:
+def check_task_capacity(writer: MessageWriter, mailbox: Mailbox, task: Task, size: int) -> None:
     """Count so many new bytes of an open task, or raise the error of the exceeded limit.
 
     The caller then stages the task.
     """
     head = task.head
-    if writer.room.fits_overdraft(mailbox, size):
+    if writer.capacity.fits_overdraft(mailbox, size):
         if head.overdraft_bytes:
             head.reset_overdraft()
     elif head.overdraft_bytes < STEP_OVERDRAFT_BYTES:
@@ -39,7 +39,7 @@ def check_task_room(writer: MessageWriter, mailbox: Mailbox, task: Task, size: i
     writer.count_overdraft(mailbox, size)
 
 
-def check_outcome_room(writer: MessageWriter, mailbox: Mailbox, size: int) -> None:
+def check_outcome_capacity(writer: MessageWriter, mailbox: Mailbox, size: int) -> None:
     """Raise STORAGE_FULL if the update that ends a task would take a disk below its floor.
 
     No mailbox or quota refuses it, because the work is done. The worker retries later.

@@ -3,7 +3,7 @@
     use of the mailbox or the quota    what gives way, after acknowledged messages
     above TRIM_FRACTION                steps, signals and live output of completed tasks
     above EVICT_FRACTION               tasks whose result was read
-    a request has no room              unread results and failed tasks, down to
+    a request has no space             unread results and failed tasks, down to
                                        UNREAD_FRACTION of the limit
 
 The mailboxes of one quota can be on different brokers. Since each rank has its own watermark, they
@@ -42,7 +42,7 @@ from mq9.errors import Mq9Error
 _WATERMARKS: Final = ((Rank.STEPS, TRIM_FRACTION), (Rank.READ, EVICT_FRACTION))
 # A round keeps a sixteenth of a quota free.
 _SPARE: Final = 16
-# A request frees this part of the limit more than it needs, so that the next ones find room.
+# A request frees this part of the limit more than it needs, so that the next ones find space.
 _AHEAD: Final = 1024
 # A disk has no limit for each mailbox. So the size of a mailbox decides how many tombstones and
 # recent results it keeps, and a smaller mailbox counts as having this size.
@@ -53,11 +53,11 @@ _MAILBOX_ROWS: Final = 10  # Loading a mailbox takes as long as this many rows.
 
 
 class EvictionPolicy:
-    """Makes room in the mailboxes of one partition. Its owner calls `close` once."""
+    """Makes space in the mailboxes of one partition. Its owner calls `close` once."""
 
     def __init__(self, mailboxes: Mailboxes, retention: Retention, eviction: Eviction) -> None:
         self._mailboxes = mailboxes
-        self._room = mailboxes.room
+        self._capacity = mailboxes.capacity
         self._retention = retention
         self._eviction = eviction
         self._planned: set[Mailbox] = set()  # The mailboxes that `on_finished` will relieve.
@@ -91,9 +91,9 @@ class EvictionPolicy:
         mailbox.backend.count_bytes(mailbox)
         return work
 
-    # --- For a request without room ---------------------------------------------------------------
+    # --- For a request without space --------------------------------------------------------------
 
-    def make_room(self, mailbox: Mailbox, size: int, fill: Fill) -> bool:
+    def make_space(self, mailbox: Mailbox, size: int, fill: Fill) -> bool:
         """Free `size` bytes for a request that has reached the limit in `fill`.
 
         Returns whether a later call can free more.
@@ -115,7 +115,7 @@ class EvictionPolicy:
         return work >= RECLAIM_PER_TICK and not mailbox.keeps_tasks
 
     def evictable_bytes(self, mailbox: Mailbox) -> int | None:
-        """Return how much `make_room` could free, or None if the mailbox has no tasks."""
+        """Return how much `make_space` could free, or None if the mailbox has no tasks."""
         if not self._has_tasks(mailbox):
             return None
         sizes = ledger_of(mailbox).sizes
@@ -178,7 +178,7 @@ class EvictionPolicy:
         return found_bytes // 2
 
     def evict_history(self, mailbox: Mailbox, size: int) -> bool:
-        """`make_room` for a request on a full disk. It takes no unread result.
+        """`make_space` for a request on a full disk. It takes no unread result.
 
         Only a walk through all mailboxes can know that no other history is left.
         """
@@ -240,7 +240,7 @@ class EvictionPolicy:
         return bool(self._mailboxes.quotas.crowded or self._reported)
 
     def relieve(self, backend: StorageBackend) -> Iterator[int]:
-        """Make room where it will be needed soon, and yield the work of each step in rows."""
+        """Make space where it will be needed soon, and yield the work of each step in rows."""
         for mailbox in list(backend.crowded):
             if self._has_tasks(mailbox):
                 yield self._relieve(mailbox)
@@ -252,7 +252,7 @@ class EvictionPolicy:
         """Bring the mailbox and its quota back to the watermarks. Returns the work."""
         work = 0
         for rank, fraction in _WATERMARKS:
-            fill = self._room.fullest(mailbox, fraction)
+            fill = self._capacity.fullest(mailbox, fraction)
             work += self._shrink(mailbox, Goal(fill.above(fraction), fill.limit_bytes, rank))
         return work
 
@@ -269,7 +269,7 @@ class EvictionPolicy:
         return work
 
     def _continue_round(self, backend: StorageBackend) -> Iterator[int]:
-        """Visit the next mailboxes with tasks, because a quota needs room."""
+        """Visit the next mailboxes with tasks, because a quota needs space."""
         start, stop = shard_range(backend.shard)
         for _ in range(_MAILBOXES_PER_TURN):
             keys = backend.store.keys(Table.TASK_ORDER, max(start, self._position, b"\0"), stop, 1)
@@ -297,7 +297,7 @@ class EvictionPolicy:
 
         Each mailbox must do so by itself, because a request to another one could not free them.
         """
-        fill, ledger = self._room.of_quota(mailbox), ledger_of(mailbox)
+        fill, ledger = self._capacity.of_quota(mailbox), ledger_of(mailbox)
         if fill is None:
             return 0
         own_bytes = ledger.sizes[Rank.UNREAD]

@@ -23,7 +23,7 @@ from mq9.protocol.priority import NORMAL
 def reach_staged(
     mailbox: Mailbox, group: Group, batch: FetchBatch
 ) -> Iterator[tuple[Delivery, StoredMessage]]:
-    """Let the group reach the staged tasks, while the batch has room.
+    """Let the group reach the staged tasks, while the batch has capacity.
 
     The caller leases each task before it takes the next.
     """

@@ -252,7 +252,7 @@ class TaskGroups:
                 raise error("INVALID_REQUEST", reason=reason)
             return group, True
 
-        self._writer.check_room(mailbox, _HEAD_BYTES)
+        self._writer.check_capacity(mailbox, _HEAD_BYTES)
         counted_account = self._writer.retention.check_share(mailbox, account, _HEAD_BYTES)
         group = new_secret()
         listed = count if self._lists_questions else 0

@@ -740,7 +740,7 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
         self.overdraft_bytes += size
 
     def reset_overdraft(self) -> None:
-        """Restore the task's own allowance, because the shared overdraft has room again."""
+        """Restore the task's own allowance, because the shared overdraft has capacity again."""
         self.overdraft_bytes = 0
 
     def relabel(self, labels: Labels, added_bytes: int) -> None:

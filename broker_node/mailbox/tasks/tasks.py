@@ -96,7 +96,7 @@ from broker_node.mailbox.tasks.notes import (
     Report,
     decode_note,
 )
-from broker_node.mailbox.tasks.overdraft import check_outcome_room, check_task_room
+from broker_node.mailbox.tasks.overdraft import check_outcome_capacity, check_task_capacity
 from broker_node.mailbox.tasks.packer import Packer
 from broker_node.mailbox.tasks.ranking import Ranking
 from broker_node.mailbox.tasks.references import References
@@ -273,7 +273,7 @@ class Tasks:
     def _keep_input(self, mailbox: Mailbox, task: Task) -> None:
         """Copy the input of a task without a result for a retry, if the message may leave soon.
 
-        Other inputs stay until their mailbox needs the room. Copying these too would let a
+        Other inputs stay until their mailbox needs the space. Copying these too would let a
         cancellation make the mailbox fuller.
         """
         head = task.head
@@ -937,13 +937,13 @@ class Tasks:
         # A full mailbox refuses new tasks, but it must not lose the result of finished work.
         ends_task = not is_new and update.state in ENDED
         if is_new:
-            self._writer.check_room(mailbox, size)
+            self._writer.check_capacity(mailbox, size)
         elif ends_task:
-            check_outcome_room(self._writer, mailbox, size)
+            check_outcome_capacity(self._writer, mailbox, size)
         elif task.head.quarantine:
             raise error("INVALID_REQUEST", reason=HELD_REASON)
         elif size:
-            check_task_room(self._writer, mailbox, task, size)
+            check_task_capacity(self._writer, mailbox, task, size)
 
         if update.wait is not None:
             self._waits.check(mailbox, task)
@@ -1002,7 +1002,7 @@ class Tasks:
         if state not in ENDED and self._writer.mailboxes.owner.feature_level >= TASK_LABELS:
             hold_place(mailbox, task, update.wait)
         GroupStore.stage_changes(mailbox, group, group.ack([delivery]))
-        self._fetcher.on_room(mailbox, group)
+        self._fetcher.on_capacity(mailbox, group)
         if state is _REJECTED and self.rerouting.passes_rejection_on(head):
             head.reject_here(self._clock.wall_ms())
             return task, _SUBMITTED
@@ -1165,7 +1165,8 @@ class Tasks:
     def _answer_by_default(self, mailbox: Mailbox, task: Task, default: bytes) -> None:
         """Answer an overdue question with its default, or fail the task if it has none.
 
-        A full mailbox accepts the answer too, because the default had its room in the question.
+        A full mailbox accepts the answer too, because the question had reserved space for the
+        default.
         """
         if not default:
             self._fail(mailbox, task, "nobody has answered the question in time")

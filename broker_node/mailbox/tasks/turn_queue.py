@@ -87,7 +87,7 @@ class TurnQueues:
     def enter(self, mailbox: Mailbox, task: Task, *, is_sealed: bool) -> bool:
         """Return whether a task may run. If not, it gets a signal later.
 
-        Call this after `add`. Raises LIMIT_EXCEEDED if the queue had no room.
+        Call this after `add`. Raises LIMIT_EXCEEDED if the queue had no capacity.
         """
         key = _key(mailbox, task, is_sealed=is_sealed)
         turns = _read(mailbox, key)

@@ -11,7 +11,7 @@ Writers accept only its result, a `NewMessage`, so no way into a mailbox can ski
 5. Name the account whose share the message takes.
 
 The `Origin` says how each step applies. Code that needs the options before step 4, for example to
-find a file, calls `prepare`, which runs steps 1 to 3. The room is not checked here but by the
+find a file, calls `prepare`, which runs steps 1 to 3. The capacity is not checked here but by the
 writer, because a duplicate needs none.
 
 These steps run on the leader of the mailbox. The grants for a request are decided earlier, by the

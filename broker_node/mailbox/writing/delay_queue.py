@@ -121,7 +121,7 @@ class DelayQueue:
             mailbox, options.idempotency_id, done
         ):
             return 0
-        self.writer.check_room(mailbox, len(new.payload) + len(new.header))
+        self.writer.check_capacity(mailbox, len(new.payload) + len(new.header))
         return self._store(mailbox, new, done)
 
     def accept(self, mailbox: Mailbox, new: NewMessage) -> int:

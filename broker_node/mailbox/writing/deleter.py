@@ -1,7 +1,7 @@
 """Removes messages from every table that refers to them.
 
 A message is removed because a client deletes it, it expires, a compaction key replaces it, it moves
-as a dead letter, or its mailbox needs room. Each removal has two stages:
+as a dead letter, or its mailbox needs space. Each removal has two stages:
 
 1. `stage` or `stage_rows` puts it into the open batch, and reduces the counters of the mailbox.
 2. `on_deleted` or `on_rows_deleted` makes the groups forget the message.
@@ -47,10 +47,13 @@ class MessageDeleter:
     """Deletes messages from every table that refers to them."""
 
     def __init__(
-        self, mailboxes: Mailboxes, archiver: Archiver, on_room: Callable[[Mailbox, Group], None]
+        self,
+        mailboxes: Mailboxes,
+        archiver: Archiver,
+        on_capacity: Callable[[Mailbox, Group], None],
     ) -> None:
-        """`on_room` gets a group whose workers may have room for more messages."""
-        self._on_room = on_room
+        """`on_capacity` gets a group whose workers may have capacity for more messages."""
+        self._on_capacity = on_capacity
         self.mailboxes = mailboxes
         self.archiver = archiver
 
@@ -227,7 +230,7 @@ class MessageDeleter:
     def _untrack(self, mailbox: Mailbox, group: Group, msg_id: int) -> None:
         if not is_replaced(group, msg_id):  # The attempt on a replaced message continues.
             GroupStore.stage_changes(mailbox, group, group.untrack(msg_id))
-            self._on_room(mailbox, group)
+            self._on_capacity(mailbox, group)
 
 
 def _on_durable(_: Mq9Error | None, mailbox: Mailbox, msg_ids: Iterable[int]) -> None:

@@ -1,4 +1,4 @@
-"""Logs the history that a broker deletes because a disk needs room.
+"""Logs the history that a broker deletes because a disk needs space.
 
 A busy broker does this all the time, so one line covers all deletions of an interval.
 """

@@ -105,11 +105,11 @@ def _texts(arrival: Arrival, read: Reader) -> tuple[list[str], bool]:
     found = [read(guarded_text, each) for each in arrival.contents]
     is_complete = all(each.is_all_text for each in found)
     decoded = [each.own for each in found] + [each.attached for each in found]
-    texts, room = [], GUARD_CHARS_MAX
+    texts, chars_left = [], GUARD_CHARS_MAX
     for text in (_header_text(arrival.header), *decoded):
-        texts.append(text[: max(room, 0)])
-        room -= len(text)
-    return texts, is_complete and room >= 0
+        texts.append(text[: max(chars_left, 0)])
+        chars_left -= len(text)
+    return texts, is_complete and chars_left >= 0
 
 
 def _header_text(header: bytes) -> str:

@@ -209,7 +209,7 @@ class IdempotencyIds:
         """Add entries for consecutive messages to a row, or to the mailbox's row if it is full."""
         backend = mailbox.backend
         is_full = row.is_shared and len(row.entries) + len(ends) > ENTRIES_MAX
-        if is_full and not self._make_room(row, len(ends)):
+        if is_full and not self._make_space(row, len(ends)):
             row = self._overflow(backend, row, mailbox.id, until_ms)
         mailbox_id = mailbox.id
         mailbox_bits = mailbox_id << 8
@@ -226,7 +226,7 @@ class IdempotencyIds:
             self._mark_changed(backend, row, until_ms + _FULL_STEP_MS)
         return self._row_in_scope(backend, row, mailbox_id)
 
-    def _make_room(self, row: IdRow, count: int) -> bool:
+    def _make_space(self, row: IdRow, count: int) -> bool:
         """Remove the entries that have ended, and return whether `count` more fit into the row."""
         if _FULL not in row.entries:
             now_ms = self._clock.wall_ms()

@@ -2,7 +2,7 @@
 
 This is a shortcut: all messages share one atomic block and one callback, and `stage_part` stages
 the usual ones in C. It takes only messages without options, except an idempotency id, for durable
-mailboxes that are in use and have room. Any other message ends the burst, and `MessageWriter`
+mailboxes that are in use and have capacity. Any other message ends the burst, and `MessageWriter`
 decides about it.
 
 In a cluster, the mailboxes can belong to several partitions, which commit separately. So a burst
@@ -21,8 +21,8 @@ import msgspec
 from broker_node.base.loops import PLAIN_RECORD_BYTES, stage_part
 from broker_node.mailbox.host import PartitionHost
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.writing.capacity import CapacityLimits
 from broker_node.mailbox.writing.idempotency import IdempotencyIds, NewIds
-from broker_node.mailbox.writing.room import RoomLimits
 from broker_node.mailbox.writing.writer import ROWS_MAX, stage_plain
 from broker_node.storage.commit import Commit
 from broker_node.storage.interface import Table
@@ -85,7 +85,7 @@ class MixedSends:
         self._ids = IdempotencyIds(host.clock, host.owner)
         self._has_audit = bool(host.settings.audit_retention_s)
         self._window_ms = 1000 * host.settings.dedup_window_s
-        self._room = RoomLimits(host)
+        self._capacity = CapacityLimits(host)
 
     def send(self, burst: list[Message], sender: BurstSender, done: Done[Message]) -> int:
         """Store the first messages of `burst`, and return how many were taken. Never raises.
@@ -121,7 +121,7 @@ class MixedSends:
             (sender.find, sender.command),
             (partial(self._ids.plain_entries, sender.id_owner, until_ms), until_ms),
             self._active,
-            self._room.limits_for_c(),
+            self._capacity.limits_for_c(),
             now_ms,
         )
         if len(mailboxes) < len(burst):
@@ -175,10 +175,10 @@ class MixedSends:
         return mailbox if target.owner_hash is None or mailbox.is_owner(target.owner_hash) else None
 
     def _stage(self, mailbox: Mailbox, message: Sent, new_ids: NewIds, now_ms: int) -> bool:
-        """Stage a message. Returns False if it has no room, has options, or is a duplicate."""
+        """Stage a message. Returns False if it does not fit, has options, or is a duplicate."""
         header = message.header
         size = PLAIN_RECORD_BYTES + len(message.reply) + len(header) + len(message.payload)
-        if not self._room.fits(mailbox, size):
+        if not self._capacity.fits(mailbox, size):
             return False
         if header:
             idempotency_id = plain_idempotency_id(header)

@@ -1,13 +1,13 @@
 """Deletes expired data and the rows of removed mailboxes, in the background.
 
-Readers never return expired messages, so deleting them is not urgent. A SEND that finds no room
+Readers never return expired messages, so deleting them is not urgent. A SEND that finds no space
 because of them calls `expire_now`.
 
 Each *run* does a limited amount of these jobs:
 
 1. Handle the due EXPIRY rows (expired_rows.py). Their kind says what has expired or is due.
 2. Delete the rows of the removed mailboxes that the TRASH table lists.
-3. Make room in mailboxes that will soon be full (tasks/pressure.py and retention.py).
+3. Make space in mailboxes that will soon be full (tasks/pressure.py and retention.py).
 4. Delete old events of the audit log.
 
 A run takes turns with the scans of clients, so a million rows that expire together cause many small
@@ -134,7 +134,7 @@ class Reclaimer:
         self.reported_corruption: set[str] = set()
 
     def step(self, *, writable: bool) -> None:
-        """Begin a run where there is work and none is under way. `writable`: the disk has room."""
+        """Begin a run where there is work and none is under way. `writable`: the disk has space."""
         durable, memory = self.mailboxes.durable, self.mailboxes.memory
         durable.is_writable = writable
         memory_stat = memory.store.stat()
@@ -250,7 +250,7 @@ class Reclaimer:
         self.running.discard(backend)
 
     def expire_now(self, backend: StorageBackend) -> bool:
-        """Delete some expired data at once, for a message that has no room.
+        """Delete some expired data at once, for a message that does not fit.
 
         Returns whether there may be more.
         """

@@ -1,7 +1,7 @@
-"""Makes room in mailboxes: removes messages that all groups have acknowledged, the oldest first.
+"""Makes space in mailboxes: removes messages that all groups have acknowledged, the oldest first.
 
     `retention` of the mailbox    an acknowledged message stays
-    until_full (default)          until the mailbox, its account or the disk needs room
+    until_full (default)          until the mailbox, its account or the disk needs space
     until_acked                   for a moment
     forever                       until a client deletes it, or it expires
 
@@ -13,11 +13,11 @@ A group that is created later reads what is left. These messages always stay:
 - the first message and the waiting messages of a task that has not ended;
 - those with `mq9-storage: archive`, and all messages of a mailbox with an archive.
 
-Three callers want room:
+Three callers want space:
 
 - The reclaimer calls `relieve`, which removes messages before a mailbox is full.
-- A SEND that still finds no room removes some in its own commit: with `make_room` at the limits of
-  the mailbox, and with `free_for_exchange` at those of the account or the store. If messages do
+- A SEND that still finds no space removes some in its own commit: with `make_space` at the limits
+  of the mailbox, and with `free_for_exchange` at those of the account or the store. If messages do
   not free enough, finished tasks give way (tasks/pressure.py).
 - For a full disk, partitions/history/ calls `count_removable` and `remove_oldest`.
 
@@ -67,7 +67,7 @@ _SPARE: Final = 16  # the reclaimer keeps a sixteenth of a mailbox free
 _STEP: Final = internal_bound("mailbox.retention.step", 250)  # messages that one step examines
 # records that one step reads, because messages can be large
 _STEP_BYTES: Final = internal_bound("mailbox.retention.step_bytes", 1024 * 1024, least=64)
-_STEPS_MAX: Final = 256  # of one SEND that needs the room of many small messages
+_STEPS_MAX: Final = 256  # of one SEND that needs the space of many small messages
 _REST: Final = 9  # a pause of this many times the work limits a search to a tenth of the time
 _FRUITLESS_MAX: Final = 2  # steps of one SEND that may find nothing; then the client must retry
 _ROUND_S: Final = 5.0  # between two searches of all mailboxes, while memory or a quota is full
@@ -103,9 +103,9 @@ class Retention:
         self._pace = pace
         self._groups = groups
         self._deleter = deleter
-        self._room = mailboxes.room
-        self._messages_max = self._room.messages_max
-        self._bytes_max = self._room.bytes_max
+        self._capacity = mailboxes.capacity
+        self._messages_max = self._capacity.messages_max
+        self._bytes_max = self._capacity.bytes_max
         self._spare_messages = max(self._messages_max // _SPARE, 1)
         self._spare_bytes = self._bytes_max // _SPARE
         self._now_s = mailboxes.clock.monotonic_s
@@ -122,30 +122,30 @@ class Retention:
 
     # --- For a SEND -------------------------------------------------------------------------------
 
-    def make_room(self, mailbox: Mailbox, messages: int, size: int, advice: str = "") -> None:
-        """Make room for more messages and bytes within the limits of the mailbox.
+    def make_space(self, mailbox: Mailbox, messages: int, size: int, advice: str = "") -> None:
+        """Make space for more messages and bytes within the limits of the mailbox.
 
         Raises MAILBOX_FULL if old messages and finished tasks do not free enough, or UNAVAILABLE if
         that is not known yet. `advice` replaces the advice in the error.
         """
 
-        def has_room() -> bool:
-            messages_left, bytes_left = self._room.left(mailbox)
+        def has_capacity() -> bool:
+            messages_left, bytes_left = self._capacity.left(mailbox)
             return (not messages or messages <= messages_left) and size <= bytes_left
 
-        is_search_over = self._sweep_until(mailbox, has_room)
-        if has_room():
+        is_search_over = self._sweep_until(mailbox, has_capacity)
+        if has_capacity():
             return
 
         # Acknowledged messages were not enough: try expired data, and then finished tasks.
         has_more_expired = self._mailboxes.events.expire_now(mailbox.backend)
         has_more = has_more_expired or not is_search_over
-        fill = self._room.of_mailbox(mailbox)
+        fill = self._capacity.of_mailbox(mailbox)
         missing_bytes = fill.above(1) + size
         can_ever_fit = size <= self._bytes_max
         if missing_bytes > 0 and can_ever_fit:
-            has_more |= self._mailboxes.events.pressure.make_room(mailbox, missing_bytes, fill)
-        if not has_room():
+            has_more |= self._mailboxes.events.pressure.make_space(mailbox, missing_bytes, fill)
+        if not has_capacity():
             raise (
                 self._being_removed(mailbox) if has_more else self.full_error(mailbox, size, advice)
             )
@@ -160,7 +160,7 @@ class Retention:
         )
 
     def full_error(self, mailbox: Mailbox, size: int, advice: str = "") -> Mq9Error:
-        """Return MAILBOX_FULL for `size` more bytes. The default advice says what uses the room."""
+        """Return MAILBOX_FULL for `size` more bytes. The default advice says what fills it."""
         limit = f"{self._messages_max} messages"
         if mailbox.size_bytes + size > self._bytes_max:
             limit = f"{self._bytes_max} bytes"
@@ -169,9 +169,9 @@ class Retention:
         return error("MAILBOX_FULL", name=mailbox.name, reason=f"{limit}. {advice}")
 
     def check_share(self, mailbox: Mailbox, account: str, size: int) -> str | None:
-        """Make room for `size` more bytes of a user's unused data (unused.py), or raise an error.
+        """Make space for `size` more bytes of a user's unused data (unused.py), or raise an error.
 
-        A user may take only ACCOUNT_SHARE of the room that the others leave, so more than `size`
+        A user may take only ACCOUNT_SHARE of the space that the others leave, so more than `size`
         must be free. Returns the account to pass to `count_unused`.
         """
         if self._mailboxes.owner.feature_level < COUNTED_USERS:
@@ -183,11 +183,11 @@ class Retention:
                 f"The unused uploads and empty task groups of {account} have their share "
                 f"({own_bytes} bytes); {_PURGE}"
             )
-            self.make_room(mailbox, 0, needed_bytes, advice if own_bytes else "")
+            self.make_space(mailbox, 0, needed_bytes, advice if own_bytes else "")
         return account
 
-    def make_room_for_burst(self, mailbox: Mailbox, messages: int) -> None:
-        """Remove about as many messages as a burst brings to a mailbox with little room."""
+    def make_space_for_burst(self, mailbox: Mailbox, messages: int) -> None:
+        """Remove about as many messages as a burst brings to a mailbox with little space."""
         removed = 0
         while removed < messages and self._may_sweep(mailbox):
             step = self.sweep(mailbox, min(messages, self._spare_messages, _STEP))
@@ -201,7 +201,7 @@ class Retention:
         A new message can then replace them without increasing the total. Returns whether that has
         succeeded. Raises UNAVAILABLE if a later call can succeed.
         """
-        is_at_own_limit = self._room.fullest(mailbox, 1).above(1) + size > 0
+        is_at_own_limit = self._capacity.fullest(mailbox, 1).above(1) + size > 0
         if mailbox.backend.is_memory or is_at_own_limit or self._is_over_quota(mailbox):
             return self._replace(mailbox, size, self._evict_for_limit)
 
@@ -236,14 +236,14 @@ class Retention:
 
     def _evict_for_limit(self, mailbox: Mailbox, size: int, missing: int) -> bool:
         """Evict tasks, also unread ones, for a full mailbox, quota or memory. An `_Evict`."""
-        fill = self._room.fullest(mailbox, 1)
+        fill = self._capacity.fullest(mailbox, 1)
         above_limit = fill.above(1) + size
         missing = max(missing, above_limit)
         if missing <= 0 and not mailbox.keeps_tasks:
             return False
         if above_limit <= 0:  # The limit is the memory, or one that other mailboxes have reached.
             fill = Fill(mailbox.size_bytes, mailbox.size_bytes)
-        return self._mailboxes.events.pressure.make_room(mailbox, max(missing, 1), fill)
+        return self._mailboxes.events.pressure.make_space(mailbox, max(missing, 1), fill)
 
     def _replace(self, mailbox: Mailbox, size: int, evict: _Evict) -> bool:
         """Remove acknowledged messages, and then finished tasks, for `free_for_exchange`."""
@@ -259,8 +259,8 @@ class Retention:
             # Kept tasks fill the mailbox, and each new one would stay too. So an exchange of bytes
             # is not enough: the mailbox must really be below its limits.
             return (
-                self._room.has_storage(mailbox, size)
-                and self._room.fullest(mailbox, 1).above(1) < 0
+                self._capacity.has_storage(mailbox, size)
+                and self._capacity.fullest(mailbox, 1).above(1) < 0
             )
         return mailbox.size_bytes <= target_bytes
 
@@ -384,7 +384,7 @@ class Retention:
         return removed
 
     def relieve(self, backend: StorageBackend) -> Iterator[int]:
-        """Make room where it will soon be needed. Yields the rows that each step has handled."""
+        """Make space where it will soon be needed. Yields the rows that each step has handled."""
         for mailbox in list(backend.crowded):
             while not mailbox.is_removed and self._is_crowded(mailbox) and self._may_sweep(mailbox):
                 yield 1 + self.sweep(mailbox, self._relief_step(mailbox))
@@ -433,7 +433,7 @@ class Retention:
             yield _MAILBOX_ROWS
 
     def _lacks_storage(self, mailbox: Mailbox) -> bool:
-        """Return whether the mailbox still exists, and its memory or its quota has no room."""
+        """Return whether the mailbox still exists, and its memory or its quota has no space."""
         if mailbox.is_removed:
             return False
         return self._is_memory_full(mailbox.backend) or self._is_over_quota(mailbox)

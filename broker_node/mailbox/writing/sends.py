@@ -36,7 +36,7 @@ from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
 from broker_node.mailbox.tasks.copies import OF_TASK_LINE
 from broker_node.mailbox.tasks.labels import holder_of, identity_of
 from broker_node.mailbox.tasks.notes import Signal
-from broker_node.mailbox.tasks.overdraft import check_task_room
+from broker_node.mailbox.tasks.overdraft import check_task_capacity
 from broker_node.mailbox.tasks.reviews import held_task_of
 from broker_node.mailbox.tasks.task_options import inherit
 from broker_node.mailbox.tasks.task_rights import is_by_grant
@@ -198,7 +198,7 @@ class AtomicSends:
         """Store a message that only opens a task, without the general steps of `send`.
 
         Returns False if the message has other options or is a duplicate, and so needs `send`.
-        Raises an error before any change if the mailbox has no room.
+        Raises an error before any change if the mailbox has no capacity.
         """
         writer, options = self._writer, message.options
         idempotency_id = options.idempotency_id
@@ -208,7 +208,7 @@ class AtomicSends:
             return False
         task = new_secret()
         header = with_task(message.header, task)
-        writer.check_room(mailbox, len(header) + len(message.payload))
+        writer.check_capacity(mailbox, len(header) + len(message.payload))
         now_ms = self._mailboxes.clock.wall_ms()
         with mailbox.backend.commit.atomic():
             stored = writer.stage(mailbox, replace(message, header=header), now_ms)
@@ -500,24 +500,24 @@ class AtomicSends:
         """
         mailbox, options, header = send.mailbox, message.options, message.header
         if options.task_group or message.letter is not None:
-            self._writer.check_room(mailbox, len(header) + len(message.payload))
+            self._writer.check_capacity(mailbox, len(header) + len(message.payload))
         if options.task_group:
-            # Making room can delete a task group that has expired, so look it up afterwards.
+            # Making space can delete a task group that has expired, so look it up afterwards.
             self._tasks.groups.get(mailbox, options.task_group)
         if send.refusal or message.letter is not None:
             mailbox.backend.commit.then(on_stored, DELAYED_ID, False)
             return DELAYED_ID
         if task is not None:
-            check_task_room(self._writer, mailbox, task, len(header) + len(message.payload))
-        return self.stage(mailbox, message, on_stored, has_room=task is not None)
+            check_task_capacity(self._writer, mailbox, task, len(header) + len(message.payload))
+        return self.stage(mailbox, message, on_stored, has_capacity=task is not None)
 
     def stage(
-        self, mailbox: Mailbox, message: NewMessage, done: SendDone, *, has_room: bool = False
+        self, mailbox: Mailbox, message: NewMessage, done: SendDone, *, has_capacity: bool = False
     ) -> int:
         """Stage a message with its file. Call this in an atomic block.
 
         Returns the msg_id, or 0 for a duplicate. A delayed message has no msg_id yet, and gets the
-        negative result of `DelayQueue.send`. `has_room` says that the caller has checked the room.
+        negative result of `DelayQueue.send`. `has_capacity` says that the caller has checked this.
         """
         options = message.options
         if options.reference:
@@ -528,9 +528,9 @@ class AtomicSends:
             current = None
             if options.key and not options.delay_ms:
                 current = self._writer.current_for_key(mailbox, options.key)
-            # Making room can delete an upload that has expired, so check the upload afterwards.
-            if not has_room:
-                self._writer.check_room(
+            # Making space can delete an upload that has expired, so check the upload afterwards.
+            if not has_capacity:
+                self._writer.check_capacity(
                     mailbox, len(message.header) + len(message.payload), current
                 )
             self._check_upload(mailbox, message.link)
@@ -538,7 +538,7 @@ class AtomicSends:
             msg_id = self._tasks.delays.send(mailbox, message, done)
         else:
             last_id = mailbox.last_id
-            store = self._writer.accept if has_room else self._writer.send
+            store = self._writer.accept if has_capacity else self._writer.send
             store(mailbox, message, done)
             # The writer assigns no id to a duplicate.
             msg_id = mailbox.last_id if mailbox.last_id != last_id else 0

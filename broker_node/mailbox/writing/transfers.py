@@ -1,6 +1,6 @@
 """Transfers: messages that a change in one mailbox causes in other mailboxes, in the same commit.
 
-    transfers.check(mailbox, addresses, done)   # Do the other mailboxes exist, and have room?
+    transfers.check(mailbox, addresses, done)   # Do the other mailboxes exist, and have capacity?
     with mailbox.backend.commit.atomic():       # In `done`, if there is no error:
         held = transfers.hold(mailbox, sent)    # first for each `NewMessage.transfer`,
         transfers.stage(mailbox, held)          # then for each of the results,
@@ -364,7 +364,7 @@ class Transfers:
     def stage_later(self, offer: Offer) -> bool:
         """Admit and stage a message that follows from an earlier request.
 
-        Returns False if the message is not permitted, or if the outbox has no room for it.
+        Returns False if the message is not permitted, or if the outbox has no capacity for it.
         """
         try:
             transfer = admit(self._mailboxes, offer).transfer()
@@ -517,8 +517,8 @@ class Transfers:
         if inquiry.is_accepted and mailbox.rules is None:
             self._writer.check_overdraft(mailbox, 0)
         elif inquiry.missing is None:
-            # A dead letter needs no check, because it frees the room in its old mailbox.
-            self._writer.check_room(mailbox, 0)
+            # A dead letter needs no check, because it frees its space in the old mailbox.
+            self._writer.check_capacity(mailbox, 0)
 
     def _would_divert(self, address: bytes, definition: Definition) -> bool:
         """Return whether a client has chosen the name of an agent for its dead letters.
@@ -558,7 +558,7 @@ class Transfers:
                 "UNAVAILABLE",
                 reason="messages to this mailbox need the newest release on all brokers",
             )
-        if not self._queue(pair).waiting.has_room(account):
+        if not self._queue(pair).waiting.has_capacity(account):
             raise error(
                 "UNAVAILABLE",
                 reason="too many messages are on their way to the broker of this mailbox",
@@ -795,7 +795,7 @@ class Transfers:
         """Handle a STORE: store the messages that are new, and reply when they are durable."""
         batch = _batches.decode(body)
         backend = self._mailboxes.memory if batch.stream else self._mailboxes.durable
-        has_space = backend.is_writable or self._mailboxes.room.has_storage_overdraft(
+        has_space = backend.is_writable or self._mailboxes.capacity.has_storage_overdraft(
             backend, "", len(body)
         )
         # Holds and notes are accepted without space, because they can free some.

@@ -1,6 +1,6 @@
 """Counts each user's unused uploads and empty task groups in a mailbox.
 
-These fill a mailbox although no reader sees them, so each user gets only a share of the room for
+These fill a mailbox although no reader sees them, so each user gets only a share of the space for
 them (`Retention.check_share`). Each user has a row in TASK_GROUP, under the empty group id, which
 changes in the commit of what it counts. See docs/design/mailboxes.md#files.
 """

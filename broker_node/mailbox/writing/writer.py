@@ -2,8 +2,8 @@
 
 A SEND has three stages:
 
-1. Look for a repeated idempotency id, and then check the room (room.py). In this order, a retry
-   succeeds even if the mailbox is full. Both precede the first change, so afterwards only the
+1. Look for a repeated idempotency id, and then check the limits (capacity.py). In this order, a
+   retry succeeds even if the mailbox is full. Both precede the first change, so afterwards only the
    commit can fail.
 2. Stage the message: assign the next id (`Mailbox.last_id`), and put its rows into the open batch.
 3. When the commit returns, advance `Mailbox.visible_id`, wake waiting readers, and reply.
@@ -17,7 +17,7 @@ reply waits for its commit, because a success promises that the message is durab
 
 A mailbox keeps only the newest message of each compaction key (mq9-key). The new message and the
 removal of the old one are in the same commit. A message with the same content as the old one counts
-as a duplicate, but only after the check of the room.
+as a duplicate, but only after the check of the capacity.
 """
 
 from __future__ import annotations
@@ -76,7 +76,8 @@ _KeyChange = tuple[bytes, int, MessageRef | None]
 DELAYED_ID: Final = -1  # stands for the msg_id of a delayed message, which gets one when it is due
 ROWS_MAX: Final = COMMIT_OPS_MAX // 4  # a burst seals the open batch above this many messages
 _MESSAGE: Final = Table.MESSAGE  # reading a member of an enum is slow
-# Passed as the replaced message of size 0, this makes `check_room` count bytes but no new message.
+# Passed as the replaced message of size 0, this makes `check_capacity` count bytes but no new
+# message.
 _EMPTY_MESSAGE: Final = KeyedMessage(
     MessageRef(NORMAL, 0, 0), StoredMessage(0, 0, b"", b"", b"", b"", b""), staged=False
 )
@@ -125,7 +126,7 @@ class MessageWriter:
     ) -> None:
         self.mailboxes = mailboxes
         self.retention = retention
-        self.room = mailboxes.room
+        self.capacity = mailboxes.capacity
         self.ids = mailboxes.ids
         self.fetcher = fetcher
         self.deleter = deleter
@@ -145,7 +146,7 @@ class MessageWriter:
         ):
             return
         current = self.current_for_key(mailbox, options.key) if options.key else None
-        self.check_room(
+        self.check_capacity(
             mailbox, len(message.payload) + len(message.header), current, len(message.payload)
         )
         if current is None:
@@ -203,9 +204,9 @@ class MessageWriter:
     ) -> int:
         """Store the first messages of `burst` together, and return how many were taken.
 
-        Compared with `send`, the room is checked once, the records are packed in C, and one
+        Compared with `send`, the capacity is checked once, the records are packed in C, and one
         callback serves all messages. The next message needs `send`, because it has options, is a
-        duplicate or has no room.
+        duplicate or does not fit.
 
         `id_owner` is the prefix of the sender's idempotency ids. `done` is called only if at least
         one message was taken.
@@ -214,7 +215,7 @@ class MessageWriter:
         payload_bytes = 0
         if backend.in_memory is not None:  # A disk does not need the sum, which takes time.
             payload_bytes = sum([len(message.payload) for message in burst])
-        if not self.room.is_open(mailbox, payload_bytes):
+        if not self.capacity.is_open(mailbox, payload_bytes):
             return 0
         now_ms = self.mailboxes.clock.wall_ms()
         first_id = mailbox.last_id + 1
@@ -242,25 +243,25 @@ class MessageWriter:
     ) -> int:
         """Stage the idempotency ids at the start of `burst`, and return the number of messages.
 
-        Stops at the first message that is a duplicate, has no room, or has an option other than an
+        Stops at the first message that is a duplicate, does not fit, or has an option other than an
         idempotency id.
         """
-        room_messages, room_bytes = self.room.left(mailbox)
-        if room_messages < len(burst) or mailbox.size_bytes > mailbox.backend.crowded_bytes:
-            self.retention.make_room_for_burst(mailbox, len(burst))
-            room_messages, room_bytes = self.room.left(mailbox)
-        burst = burst[: max(room_messages, 0)]
+        messages_left, bytes_left = self.capacity.left(mailbox)
+        if messages_left < len(burst) or mailbox.size_bytes > mailbox.backend.crowded_bytes:
+            self.retention.make_space_for_burst(mailbox, len(burst))
+            messages_left, bytes_left = self.capacity.left(mailbox)
+        burst = burst[: max(messages_left, 0)]
         next_id = mailbox.last_id + 1
         position = 0
         while position < len(burst):
             # The ids of a run differ only in their last character, so they share one row.
-            count, size, id_start, id_ends = count_plain(burst, position, room_bytes)
+            count, size, id_start, id_ends = count_plain(burst, position, bytes_left)
             if not count:
                 # `count_plain` knows only the usual headers. Others, such as those of a trace,
                 # need not be options, so examine this one message as a run of its own.
                 message = burst[position]
                 size = len(message.header) + len(message.payload)
-                if size > room_bytes:
+                if size > bytes_left:
                     break
                 idempotency_id = plain_idempotency_id(message.header)
                 if idempotency_id is None:  # The message has options.
@@ -275,7 +276,7 @@ class MessageWriter:
             else:
                 new_count = count  # Messages without an id are never duplicates.
             position += new_count
-            room_bytes -= size
+            bytes_left -= size
             if new_count < count:
                 break
         return position
@@ -302,7 +303,7 @@ class MessageWriter:
     ) -> int:
         """Like `send_burst`, for messages with options. `messages` are the first ones of `burst`.
 
-        It stops at a message that causes an error, has no room, or may be a duplicate. `send` then
+        It stops at a message that causes an error, does not fit, or may be a duplicate. `send` then
         decides about that one.
         """
         commit, first_id = mailbox.backend.commit, mailbox.last_id + 1
@@ -325,9 +326,9 @@ class MessageWriter:
     def _stage_if_new(
         self, mailbox: Mailbox, message: NewMessage, now_ms: int, changes: list[_KeyChange]
     ) -> bool:
-        """Stage a message that has room, and certainly is no duplicate. Otherwise return False."""
+        """Stage a message that fits, and certainly is no duplicate. Otherwise return False."""
         key, idempotency_id = message.options.key, message.options.idempotency_id
-        if not self.room.fits(mailbox, len(message.payload) + len(message.header)):
+        if not self.capacity.fits(mailbox, len(message.payload) + len(message.header)):
             return False
         if idempotency_id and self.ids.find(mailbox, idempotency_id):
             return False
@@ -474,28 +475,29 @@ class MessageWriter:
             self.counters.sends += 1
         done(failure, msg_id, False)
 
-    def check_room(
+    def check_capacity(
         self,
         mailbox: Mailbox,
         size: int,
         replaced: KeyedMessage | None = None,
         payload_bytes: int = 0,
     ) -> None:
-        """Ensure that a message of `size` bytes has room, in place of `replaced` if it is given.
+        """Ensure that a message of `size` bytes fits, in place of `replaced` if it is given.
 
         Acknowledged messages and finished tasks are removed if necessary. Raises STORAGE_FULL,
         LIMIT_EXCEEDED or MAILBOX_FULL if that is not enough, and UNAVAILABLE while their removal
         is under way.
         """
-        if self.room.fits(mailbox, size):
+        if self.capacity.fits(mailbox, size):
             return
         mailbox.check_not_stream()
         if mailbox.rules is not None and replaced is None:
-            mailbox.rules.check_room(payload_bytes)
+            mailbox.rules.check_capacity(payload_bytes)
 
         # First the limits that the mailbox shares with others: the store and the account.
         if not (
-            self.room.has_storage(mailbox, size) or self.retention.free_for_exchange(mailbox, size)
+            self.capacity.has_storage(mailbox, size)
+            or self.retention.free_for_exchange(mailbox, size)
         ):
             raise self._storage_error(mailbox)
 
@@ -504,23 +506,23 @@ class MessageWriter:
             more_messages, more_bytes = 1, size
         else:
             more_messages, more_bytes = 0, size - replaced.row.size
-        messages_left, bytes_left = self.room.left(mailbox)
+        messages_left, bytes_left = self.capacity.left(mailbox)
         has_too_many = more_messages and messages_left <= 0
         if has_too_many or more_bytes > bytes_left:
-            self.retention.make_room(mailbox, more_messages, more_bytes)
+            self.retention.make_space(mailbox, more_messages, more_bytes)
 
     def check_bytes(self, mailbox: Mailbox, size: int) -> None:
-        """Like `check_room`, for bytes that do not count as a new message."""
-        self.check_room(mailbox, size, _EMPTY_MESSAGE)
+        """Like `check_capacity`, for bytes that do not count as a new message."""
+        self.check_capacity(mailbox, size, _EMPTY_MESSAGE)
 
     def check_overdraft(self, mailbox: Mailbox, size: int, share: float = 1) -> None:
         """Like `check_bytes`, for an accepted task, which may use `share` of the overdraft."""
-        if self.room.fits_overdraft(mailbox, size, share) or self.retention.free_for_exchange(
+        if self.capacity.fits_overdraft(mailbox, size, share) or self.retention.free_for_exchange(
             mailbox, size
         ):
             self.count_overdraft(mailbox, size)
             return
-        has_storage = self.room.has_storage(mailbox, size)
+        has_storage = self.capacity.has_storage(mailbox, size)
         failure = (
             self.retention.full_error(mailbox, size)
             if has_storage
@@ -535,7 +537,7 @@ class MessageWriter:
         This is the only limit for the allowance of a task, and for its outcome.
         """
         backend = mailbox.backend
-        if backend.is_memory or self.room.is_above_floor(backend, size, fraction):
+        if backend.is_memory or self.capacity.is_above_floor(backend, size, fraction):
             return
         if not self.retention.free_for_exchange(mailbox, size):
             failure = backend.refuse()
@@ -544,7 +546,7 @@ class MessageWriter:
 
     def count_overdraft(self, mailbox: Mailbox, size: int) -> None:
         """Count the bytes that an accepted task stores, if they exceed a limit."""
-        if size > self.room.left(mailbox)[1] or not self.room.has_storage(mailbox, size):
+        if size > self.capacity.left(mailbox)[1] or not self.capacity.has_storage(mailbox, size):
             self.counters.overdraft_bytes += size
 
     def _storage_error(self, mailbox: Mailbox) -> Mq9Error:
@@ -563,7 +565,7 @@ class MessageWriter:
         )
         failure = error(code, reason=reason)
 
-        quota = self.room.of_quota(mailbox)
+        quota = self.capacity.of_quota(mailbox)
         if is_store_full:
             if not _fills_its_disk(mailbox):
                 return failure  # Its tasks are not the cause, so advice about them would mislead.

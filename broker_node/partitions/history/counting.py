@@ -1,6 +1,6 @@
 """Counts the history in the partitions of a broker, without a change.
 
-A disk asks for a count to learn whether deleting would give it enough room, and what to report to
+A disk asks for a count to learn whether deleting would give it enough space, and what to report to
 its operator. The count ends when it has found as much as the disk wants to know.
 """
 

@@ -297,7 +297,7 @@ class AmqpConnection(BaseSession[Input]):
         places = self._manager.subscriptions
         consumers = self._places - len(self.channels)
         is_at_limit = consumers >= self._manager.settings.max_subscriptions
-        if is_at_limit or not places.has_room(self.account.name):
+        if is_at_limit or not places.has_capacity(self.account.name):
             text = "too many channels and consumers; see --max-subscriptions"
             self.end(AmqpError(Code.RESOURCE_ERROR, text))
         if self.has_ended:

@@ -1,6 +1,6 @@
 """The consumers of one channel. unacked.py has the messages that they have got.
 
-The *room* of a consumer is how many more messages its prefetch counts permit. A consumer has at
+The *capacity* of a consumer is how many more messages its prefetch counts permit. A consumer has at
 most one open fetch for messages, which asks for no more than this. So the other messages wait in
 the mailbox, where urgent ones overtake them. Each delivery is a lease of the connection.
 
@@ -8,9 +8,9 @@ the mailbox, where urgent ones overtake them. Each delivery is a lease of the co
        ^                                                 |
        +------ also after an acknowledgement ------------+
 
-A consumer without room opens a *watch* instead: a fetch for no tier, which reports the deletion of
-the queue. Consumers can share the prefetch count of their channel, so the room can be gone when
-messages arrive. These messages are released, and their consumer asks first in the next round.
+A consumer without capacity opens a *watch* instead: a fetch for no tier, which reports the deletion
+of the queue. Consumers can share the prefetch count of their channel, so the capacity can be gone
+when messages arrive. These messages are released, and their consumer asks first in the next round.
 """
 
 from __future__ import annotations
@@ -213,14 +213,14 @@ class Deliveries:
 
     # --- Messages for the client ------------------------------------------------------------------
 
-    def _room(self, consumer: Consumer) -> int:
+    def _capacity(self, consumer: Consumer) -> int:
         """Return how many messages the client takes for this consumer now."""
         can_write = self._connection.is_ready() and not self._connection.link.is_held
         if not can_write or self._consumers.get(consumer.tag) is not consumer:
             return 0
         if not consumer.acknowledges:
-            return consumer.own_room
-        return max(0, min(consumer.own_room, self._shared_prefetch - len(self._unacked)))
+            return consumer.own_capacity
+        return max(0, min(consumer.own_capacity, self._shared_prefetch - len(self._unacked)))
 
     def rouse(self, consumer: Consumer) -> None:
         """Include a consumer in the next round of `ask_soon`, because its state has changed."""
@@ -228,7 +228,7 @@ class Deliveries:
             self._awake.add(consumer)
 
     def ask_soon(self) -> None:
-        """Schedule fetches for the consumers, because one of them may have room."""
+        """Schedule fetches for the consumers, because one of them may have capacity."""
         if self._consumers and not self._will_ask:
             self._will_ask = True
             self._connection.broker.hooks.call_soon(self._ask_all)
@@ -246,33 +246,33 @@ class Deliveries:
             if consumer.is_active and not consumer.is_asking and not self._will_ask:
                 self._ask(consumer)
             elif consumer.is_asking and consumer.source.opened.has_limits:
-                self._report_room(consumer)
+                self._report_capacity(consumer)
 
-    def _report_room(self, consumer: Consumer) -> None:
-        """Tell the queue that a consumer has more room than its waiting fetch has stated.
+    def _report_capacity(self, consumer: Consumer) -> None:
+        """Tell the queue that a consumer has more capacity than its waiting fetch has stated.
 
-        Acknowledgements make room while a fetch waits, and the queue must not drop the messages
+        Acknowledgements free capacity while a fetch waits, and the queue must not drop the messages
         that fit into it.
         """
         if not consumer.acknowledges:
             return
-        room = self._room(consumer)
-        if room > consumer.known_room:
-            consumer.known_room = room
-            consumer.reader.end_wait(consumer.number, room)
+        capacity = self._capacity(consumer)
+        if capacity > consumer.known_capacity:
+            consumer.known_capacity = capacity
+            consumer.reader.end_wait(consumer.number, capacity)
 
     def _ask(self, consumer: Consumer) -> None:
-        """Open a fetch for a consumer, or a watch if it has no room."""
+        """Open a fetch for a consumer, or a watch if it has no capacity."""
         self.rouse(consumer)
-        room = consumer.known_room = self._room(consumer)
-        consumer.is_asking = room > 0
-        if room:
+        capacity = consumer.known_capacity = self._capacity(consumer)
+        consumer.is_asking = capacity > 0
+        if capacity:
             request = FeedFetch(
                 consumer.number,
                 tiers=ALL_TIERS,
-                limit=min(room, AMQP_RUN_MAX),
+                limit=min(capacity, AMQP_RUN_MAX),
                 waits=not consumer.is_next,
-                room=room,
+                room=capacity,
             )
             consumer.fetch(request, partial(self._on_fetched, consumer))
         elif not consumer.watch and self._consumers.get(consumer.tag) is consumer:
@@ -284,9 +284,12 @@ class Deliveries:
     def catch_up(self) -> None:
         """Deliver what the queues have for the consumers now. This counts as work in progress."""
         for consumer in sorted(self._consumers.values(), key=attrgetter("turn")):
-            if consumer.is_active and (room := self._room(consumer)):
+            if consumer.is_active and (capacity := self._capacity(consumer)):
                 request = FeedFetch(
-                    consumer.number, tiers=ALL_TIERS, limit=min(room, AMQP_RUN_MAX), room=room
+                    consumer.number,
+                    tiers=ALL_TIERS,
+                    limit=min(capacity, AMQP_RUN_MAX),
+                    room=capacity,
                 )
                 self._connection.add_progress(1)
                 consumer.fetch(request, partial(self._on_caught_up, consumer))
@@ -296,7 +299,7 @@ class Deliveries:
         self._connection.add_progress(-1)
 
     def _on_watched(self, consumer: Consumer, result: list[Fetched] | Mq9Error) -> None:
-        """Handle the end of the request that watches the queue for a consumer without room.
+        """Handle the end of the request that watches the queue for a consumer without capacity.
 
         The watch keeps the consumer from continuing with a later queue of the same name.
         """
@@ -308,7 +311,7 @@ class Deliveries:
             self._connection.broker.hooks.call_later(AMQP_RETRY_S, self.ask_soon)
 
     def _on_fetched(self, consumer: Consumer, result: list[Fetched] | Mq9Error) -> None:
-        """Deliver the fetched messages for which the consumer has room, and release the others."""
+        """Deliver the fetched messages that the consumer can take, and release the others."""
         has_waited = not consumer.is_next
         if result == [] and has_waited:  # A queue ends the wait when it gets limits.
             consumer.source.opened.has_limits = True
@@ -319,7 +322,7 @@ class Deliveries:
             self._on_failed(consumer, result)
             return
         consumer.is_asking = False
-        room = self._room(consumer)
+        capacity = self._capacity(consumer)
         # A lease can end before its connection, for example with its leader. The queue then sends
         # messages that the client still has. Only a task is delivered again, as a new attempt.
         messages = [
@@ -337,10 +340,10 @@ class Deliveries:
         if acknowledged:
             messages = [each for each in messages if each.msg_id not in acknowledged]
             self._unacked.report(consumer, Outcome.DONE, list(acknowledged))
-        consumer.reader.release([each.msg_id for each in messages[room:]])
-        if room:
+        consumer.reader.release([each.msg_id for each in messages[capacity:]])
+        if capacity:
             consumer.turn = next(self._turns)
-            self._deliver(consumer, messages[:room])
+            self._deliver(consumer, messages[:capacity])
         else:
             consumer.is_next = True
 

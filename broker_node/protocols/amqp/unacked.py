@@ -49,17 +49,17 @@ class Consumer:
     watch: int = 0  # the number of a fetch without tiers, which only the end of the queue answers
     is_active: bool = False  # until then, it waits to become the single active consumer
     is_asking: bool = False  # its fetch is open, or waits to be repeated
-    known_room: int = 0  # the room that its queue knows of while it asks
-    # Other consumers have taken its room during its fetch. They wait for its next fetch, because
-    # the queue that replies fastest would otherwise always win.
+    known_capacity: int = 0  # the capacity that its queue knows of while it asks
+    # Other consumers have taken its capacity during its fetch. They wait for its next fetch,
+    # because the queue that replies fastest would otherwise always win.
     is_next: bool = False
     # Its queue is gone. It reports no outcomes, because the next queue with this name reuses ids.
     is_deleted: bool = False
     turn: int = 0  # Among the consumers of its channel, the lowest one asks first.
 
     @property
-    def own_room(self) -> int:
-        """How many more messages it takes, if its channel and its connection have room."""
+    def own_capacity(self) -> int:
+        """How many more messages it takes, if its channel and its connection have capacity."""
         # Without acknowledgements, it holds the tasks that have no result yet.
         return (self.prefetch if self.acknowledges else AMQP_UNACKED_MAX) - len(self.held)
 
@@ -69,9 +69,9 @@ class Consumer:
         if self.is_next:
             return False
         if self.is_asking:
-            reports_room = self.acknowledges and self.source.opened.has_limits
-            return not reports_room or self.known_room >= self.own_room
-        return bool(self.watch) and self.own_room <= 0
+            reports_capacity = self.acknowledges and self.source.opened.has_limits
+            return not reports_capacity or self.known_capacity >= self.own_capacity
+        return bool(self.watch) and self.own_capacity <= 0
 
     @property
     def open_fetches(self) -> list[int]:
@@ -158,7 +158,7 @@ class Unacked:
         return [tag]
 
     def settle(self, tag: int, outcome: Outcome, *, is_multiple: bool) -> None:
-        """End the deliveries that `tags` returns, which gives their consumers room at once."""
+        """End the deliveries that `tags` returns, which gives their consumers capacity at once."""
         if self._connection.attempts:
             self._connection.flush()  # The results of tasks must begin before their outcomes.
         for each in self.tags(tag, is_multiple=is_multiple):

@@ -189,10 +189,10 @@ class HttpCaller:
     def holding(self, size_bytes: int) -> Iterator[None]:
         """Count a body or a reply while it is in memory, and renew the connection's deadline.
 
-        Raises LIMIT_EXCEEDED if the account has no room, but never for a small size.
+        Raises LIMIT_EXCEEDED if the account has no capacity, but never for a small size.
         """
         account = self.port.account.name
-        if size_bytes > HTTP_HEAD_BYTES_MAX and not self._memory.has_room(account, size_bytes):
+        if size_bytes > HTTP_HEAD_BYTES_MAX and not self._memory.has_capacity(account, size_bytes):
             raise error("LIMIT_EXCEEDED", reason="memory for HTTP requests and replies")
         self._memory.add(account, size_bytes)
         self.connection.renew()

@@ -156,7 +156,7 @@ class HttpServer:
     async def _serve_caller(self, operation: Operation, caller: HttpCaller) -> web.StreamResponse:
         """Run the operation of a client that has logged in, and write its reply."""
         request = caller.request
-        self._check_room(caller, operation)
+        self._check_capacity(caller, operation)
         self._open_requests.add(caller.port.account.name)
         self.callers[caller] = asyncio.get_running_loop().create_future()
         caller.connection.set_busy(is_busy=True)
@@ -178,8 +178,8 @@ class HttpServer:
             self._open_requests.add(caller.port.account.name, -1)
             caller.port.close()
 
-    def _check_room(self, caller: HttpCaller, operation: Operation) -> None:
-        """Raise an error that permits a retry, unless there is room for the request."""
+    def _check_capacity(self, caller: HttpCaller, operation: Operation) -> None:
+        """Raise an error that permits a retry, unless there is capacity for the request."""
         if self._is_closing or self._server.clients.is_rejecting_new:
             raise error("UNAVAILABLE", reason="this broker serves no clients now")
         stores_message = operation.body is bytes
@@ -188,7 +188,7 @@ class HttpServer:
         account = caller.port.account
         quota = self._broker.access.quota_of(account).connections if account.name else math.inf
         is_within_quota = self._open_requests.of(account.name) < quota
-        if is_within_quota and self._open_requests.has_room(account.name):
+        if is_within_quota and self._open_requests.has_capacity(account.name):
             return
         if self._broker.audit is not None:
             self._broker.audit.add_refusal(caller.port.actor, "CONNECT", result="LIMIT_EXCEEDED")

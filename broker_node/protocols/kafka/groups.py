@@ -35,7 +35,7 @@ from broker_node.protocols.kafka.messages import (
     SyncGroupRequest,
     SyncGroupResponse,
 )
-from mq9.common.base.shares import has_room
+from mq9.common.base.shares import has_capacity
 from mq9.common.config.limits import (
     KAFKA_FIRST_JOIN_S,
     KAFKA_MEMBER_BYTES_MAX,
@@ -380,7 +380,7 @@ class Groups:
         """Join a group that `find` has returned, unless a limit forbids it."""
         failure = group.reject_join(request)
         is_additional = not request.member and group.find_instance(request.instance) is None
-        if not failure and is_additional and not self._has_room(owner):
+        if not failure and is_additional and not self._has_capacity(owner):
             failure = ErrorCode.GROUP_MAX_SIZE_REACHED
         if failure:
             return _resolved(JoinGroupResponse(failure, member=request.member))
@@ -401,14 +401,14 @@ class Groups:
             replaced.close()  # It belongs to an earlier partition, and `expire` will not see it.
         self._groups[name] = group
 
-    def _has_room(self, owner: MemberOwner) -> bool:
+    def _has_capacity(self, owner: MemberOwner) -> bool:
         """Whether a connection and its account may have one more member, counting all groups."""
         owners = [each.owner for group in self._groups.values() for each in group.members.values()]
         of_connection = sum(each.connection == owner.connection for each in owners)
         if of_connection >= KAFKA_MEMBERS_PER_CONNECTION_MAX:
             return False
         accounts = (each.account for each in owners)
-        return has_room(owner.account, KAFKA_MEMBERS_MAX, len(owners), accounts)
+        return has_capacity(owner.account, KAFKA_MEMBERS_MAX, len(owners), accounts)
 
     def expire(self, is_served: Callable[[Partition], bool]) -> None:
         """Remove silent members, empty groups, and groups that another broker coordinates."""

@@ -24,7 +24,7 @@ class LongRequest:
     def __init__(self, reader: asyncio.StreamReader, size_bytes: int, bytes_max: int) -> None:
         self._reader = reader
         self._unread_bytes = size_bytes
-        self._room_bytes = bytes_max  # for batches
+        self._bytes_left = bytes_max  # for batches
         self._bytes_max = bytes_max + KAFKA_REQUEST_BYTES_MAX
         self._kept = bytearray()
 
@@ -54,8 +54,8 @@ class LongRequest:
     async def _keep_batch(self) -> None:
         """Keep a batch or only its head, after the size of what is kept."""
         size = max(int.from_bytes(await self._take(4), signed=True), 0)
-        kept = size if size <= self._room_bytes else min(size, HEAD_BYTES)
-        self._room_bytes -= kept
+        kept = size if size <= self._bytes_left else min(size, HEAD_BYTES)
+        self._bytes_left -= kept
         self._kept += kept.to_bytes(4)
         await self._keep(kept)
         for start in range(kept, size, _SKIPPED_BYTES):

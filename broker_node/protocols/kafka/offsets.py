@@ -40,7 +40,7 @@ from broker_node.protocols.kafka.offset_keys import (
     unpack_kafka_offset_key,
 )
 from mq9.access.tenants import stream_prefixes
-from mq9.common.base.shares import has_room
+from mq9.common.base.shares import has_capacity
 from mq9.common.config.limits import (
     KAFKA_GROUPS_PER_SLOT_MAX,
     KAFKA_GROUPS_PER_USER_MAX,
@@ -135,7 +135,7 @@ class StoredOffsets:
     async def commit(self, offsets: Mapping[Place, Offset]) -> None:
         """Store these offsets, and return when they are durable. Raises an Mq9Error."""
         self._partition.check_open()
-        self._make_room(offsets)
+        self._make_space(offsets)
         commit = self._partition.durable.commit
         self._stage_uses(may_create=True)
         for place, offset in offsets.items():
@@ -156,7 +156,7 @@ class StoredOffsets:
             user = self._user
         return kafka_offset_key(self._slot, self._group, topic.encode(), number, user)
 
-    def _make_room(self, offsets: Mapping[Place, Offset]) -> None:
+    def _make_space(self, offsets: Mapping[Place, Offset]) -> None:
         """Raise LIMIT_EXCEEDED if there are too many groups or offsets.
 
         A full group first loses its old offsets, for example those of removed mailboxes.
@@ -188,7 +188,7 @@ class StoredOffsets:
         user_max = KAFKA_GROUPS_PER_USER_MAX if self._user else slot_max
         used = self._count_groups(b"", slot_max)
         is_user_full = self._count_groups(self._user, user_max) >= user_max
-        if is_user_full or not has_room(_digest(self._account), slot_max, used, self._payers()):
+        if is_user_full or not has_capacity(_digest(self._account), slot_max, used, self._payers()):
             raise error("LIMIT_EXCEEDED", reason="groups of Kafka clients")
 
     def _count_groups(self, user: bytes, limit: int) -> int:

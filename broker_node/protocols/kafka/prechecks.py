@@ -53,10 +53,10 @@ def check_grants(
         prepare(partition.mailboxes, offer)
 
 
-def make_room(
+def make_space(
     partition: Partition, mailbox: Mailbox, messages: Sequence[Publish], id_bytes: int
 ) -> None:
-    """Make room for all records in the mailbox, or raise an error.
+    """Make space for all records in the mailbox, or raise an error.
 
     A batch that could never fit gets a Refusal. `id_bytes` is the size of the idempotency id that
     each record will get.
@@ -65,12 +65,12 @@ def make_room(
     count = len(messages)
     size = sum([len(each.header) + len(each.payload) for each in messages])
     size += count * (_EMPTY_BYTES + id_bytes)
-    if count > writer.room.messages_max or size > writer.room.bytes_max:
-        limits = f"{writer.room.messages_max} messages and {writer.room.bytes_max} bytes"
+    if count > writer.capacity.messages_max or size > writer.capacity.bytes_max:
+        limits = f"{writer.capacity.messages_max} messages and {writer.capacity.bytes_max} bytes"
         raise Refusal(
             ErrorCode.MESSAGE_TOO_LARGE, f"the mailbox takes only {limits}: send smaller batches"
         )
-    exceeds_messages = mailbox.limited_messages + count > writer.room.messages_max
-    exceeds_bytes = mailbox.size_bytes + size > writer.room.bytes_max
+    exceeds_messages = mailbox.limited_messages + count > writer.capacity.messages_max
+    exceeds_bytes = mailbox.size_bytes + size > writer.capacity.bytes_max
     if exceeds_messages or exceeds_bytes:
-        writer.retention.make_room(mailbox, count, size)
+        writer.retention.make_space(mailbox, count, size)

@@ -317,7 +317,7 @@ class _Append:
 
     def _hold(self, size: int) -> None:
         """Count more memory for this batch. Raises LIMIT_EXCEEDED above the account's share."""
-        if not self._producers.held_bytes.has_room(self._account, size):
+        if not self._producers.held_bytes.has_capacity(self._account, size):
             raise error("LIMIT_EXCEEDED", reason="bytes of Kafka producers that wait")
         self._producers.held_bytes.add(self._account, size)
         self._held_bytes += size
@@ -387,7 +387,7 @@ class _Append:
         last_id = mailbox.last_id
         sequence = self._sequence(partition, mailbox, batch) if batch.is_idempotent else None
         if is_first_step and batch.length > 1 and not is_stream:
-            self._make_room(partition, mailbox, all_messages, sequence)
+            self._make_space(partition, mailbox, all_messages, sequence)
         messages = all_messages[start : start + KAFKA_STEP_RECORDS]
         if sequence is not None:
             id_line = _STREAM_ID_LINE if is_stream else _MAILBOX_ID_LINE
@@ -428,15 +428,16 @@ class _Append:
             if self._failure is not None:
                 return
 
-    def _make_room(
+    def _make_space(
         self,
         partition: Partition,
         mailbox: Mailbox,
         messages: list[Publish],
         sequence: Sequence | None,
     ) -> None:
-        """Raise an error unless the mailbox has room for the whole batch."""
-        # A duplicate needs no room, and neither does a message whose options replace another one.
+        """Raise an error unless the mailbox has capacity for the whole batch."""
+        # A duplicate needs no capacity, and neither does a message whose options replace another
+        # one.
         is_repeated = sequence is not None and sequence.is_repeated
         if is_repeated or self._has_options:
             return
@@ -444,7 +445,7 @@ class _Append:
         if sequence is not None:
             id_line = with_lines(b"", _MAILBOX_ID_LINE % sequence.record_id(len(messages) - 1))
         try:
-            prechecks.make_room(partition, mailbox, messages, len(id_line))
+            prechecks.make_space(partition, mailbox, messages, len(id_line))
         except Mq9Error:
             if sequence is not None and mailbox.backend.is_writable:
                 sequence.advance(0, ignore_result)  # a smaller batch must not overtake this one

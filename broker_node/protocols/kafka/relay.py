@@ -122,7 +122,7 @@ class KafkaRelay:
         if not others:
             return None
         leader = self._leader(client, body)
-        if leader not in others or not self._has_room(frame):
+        if leader not in others or not self._has_capacity(frame):
             return None
         if isinstance(body, JoinGroupRequest):  # Later requests must bring the same owner tokens.
             client.on_join(body.group, body.protocols)
@@ -154,7 +154,7 @@ class KafkaRelay:
         addresses = self._node.advertised(ADDRESS_FIELD)
         return {name for name, address in addresses.items() if address == addresses[own]} - {own}
 
-    def _has_room(self, frame: bytes) -> bool:
+    def _has_capacity(self, frame: bytes) -> bool:
         if len(frame) <= _SMALL_BYTES:
             return True
         return sum(each.held_bytes for each in self._asked) <= PEER_QUEUE_BYTES_MAX

@@ -36,7 +36,7 @@ from broker_node.protocols.kafka.producers import Producers
 from broker_node.protocols.kafka.relay import KafkaRelay
 from broker_node.protocols.kafka.topic_requests import TopicRequests
 from mq9.access.principal import NO_ACCOUNT, Actor, Principal
-from mq9.common.base.shares import has_room
+from mq9.common.base.shares import has_capacity
 from mq9.common.config.limits import KAFKA_CONNECTIONS_MAX, KAFKA_MEMORY_SHARE
 
 if TYPE_CHECKING:
@@ -187,15 +187,15 @@ class KafkaServer:
 
     def _has_place(self, account: Principal, connection: Connection) -> bool:
         """Whether the account's quota, or else its share, permits this further connection."""
-        room = self.broker.accounts.quotas.room(account, "connections")
-        if room < math.inf:
-            return room > 0
+        remaining = self.broker.accounts.quotas.remaining(account, "connections")
+        if remaining < math.inf:
+            return remaining > 0
         others = [
             each.client.port.account.name
             for each in self.connections.values()
             if each is not None and each.is_open and each is not connection
         ]
-        return has_room(account.name, KAFKA_CONNECTIONS_MAX, len(others), others)
+        return has_capacity(account.name, KAFKA_CONNECTIONS_MAX, len(others), others)
 
     async def delay_error(self, client: KafkaClient, credentials: int) -> None:
         """Count wrong credentials, and return when the client may learn of the error."""

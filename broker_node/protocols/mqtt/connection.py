@@ -129,7 +129,7 @@ class MqttConnection(BaseSession[_Input]):
 
     @property
     def packet_bytes_max(self) -> int:
-        """The largest payload, and room for its topic."""
+        """The largest payload, and space for its topic."""
         return self._manager.settings.max_payload + CONTROL_LINE_BYTES_MAX
 
     @property
@@ -305,7 +305,7 @@ class MqttConnection(BaseSession[_Input]):
         """Report that the client may not publish (PUB) or subscribe (SUB) to this subject."""
         self._manager.on_violation(self, command, subject)
 
-    def has_room_for(self, subject: bytes) -> bool:
+    def has_capacity_for(self, subject: bytes) -> bool:
         """Whether the client may add a subscription to this subject.
 
         --max-subscriptions does not apply, because Home Assistant has a filter for each of its
@@ -316,7 +316,7 @@ class MqttConnection(BaseSession[_Input]):
         return (
             has_tokens
             and not self._has_ended
-            and self._manager.subscriptions.has_room(self.account.name)
+            and self._manager.subscriptions.has_capacity(self.account.name)
         )
 
     # --- Output -----------------------------------------------------------------------------------
@@ -520,10 +520,10 @@ class MqttLink:
 
     def add_subscription(self, sub: Subscription) -> bool:
         """Count a core subscription for the limits and monitoring. Return False at a limit."""
-        has_room = self._connection.has_room_for(sub.subject)
-        if has_room:
+        has_capacity = self._connection.has_capacity_for(sub.subject)
+        if has_capacity:
             self._connection.count_subscription(b"%d" % id(sub), sub)
-        return has_room
+        return has_capacity
 
     def remove_subscription(self, sub: Subscription) -> None:
         """Stop counting a core subscription."""

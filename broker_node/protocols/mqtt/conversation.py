@@ -190,7 +190,7 @@ class Conversation:
         self._receipts = Receipts(hub.broker, link, session, subscriptions)
         self._filters = Filters(hub.broker, link, session, subscriptions, feeds)
         self._session = session
-        outbox.on_room = self._filters.on_room
+        outbox.on_capacity = self._filters.on_capacity
 
         # Of the client's own values, the CONNACK has only those that the broker has replaced.
         keep_alive_s = link.keep_alive_s
@@ -243,7 +243,7 @@ class Conversation:
 
     def on_writable(self) -> None:
         if self._session is not None:
-            self._filters.on_room()
+            self._filters.on_capacity()
 
     def on_access_changed(self) -> None:
         if self._session is not None:

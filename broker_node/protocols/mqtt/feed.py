@@ -3,7 +3,7 @@
 feeds.py decides when a feed asks for which priorities. A feed with a consumer group leases its
 messages, and each of them passes three places:
 
-    found          fetched. `return_found` releases those for which the client has no room
+    found          fetched. `return_found` releases those for which the client has no capacity
     _unconfirmed   sent to the client
     _confirmed     confirmed by the client, until the ACK to the group is durable
 

@@ -3,7 +3,7 @@
 They come from the queue of its session, and from the mailboxes of its filters. Each of these is a
 `Feed`, and can have another leader. A feed without messages has one request that waits there. The
 others are busy, and know their *level*: the most urgent tier that had messages. While the client
-has room, they are asked in rounds:
+has capacity, they are asked in rounds:
 
     one feed with the most urgent level   for this tier and those above it; such feeds take turns
     each other feed                       for the tiers above its level, which may have new messages
@@ -220,12 +220,12 @@ class MailboxFeeds:
 
     # --- Rounds -----------------------------------------------------------------------------------
 
-    def on_room(self) -> None:
+    def on_capacity(self) -> None:
         """Schedule a step, because the outbox takes more messages."""
         if self._feeds:
             self._schedule()
 
-    def _room(self) -> int:
+    def _capacity(self) -> int:
         """Return how many messages the client can get in this round. It can be negative."""
         if self._is_closed or self._awaited or self._subscriptions.order.is_busy:
             return 0
@@ -233,7 +233,7 @@ class MailboxFeeds:
         has_mailboxes = len(self._feeds) > queue_count
         default_window = MQTT_WINDOW if has_mailboxes else MQTT_QUEUE_WINDOW
         window = self._outbox.receive_maximum or default_window
-        return min(window - self._unconfirmed, self._outbox.room(), _ROUND_MAX)
+        return min(window - self._unconfirmed, self._outbox.capacity(), _ROUND_MAX)
 
     def _schedule(self) -> None:
         if not self._is_scheduled:
@@ -261,16 +261,16 @@ class MailboxFeeds:
 
     def _ask(self) -> None:
         """Begin the next round."""
-        room = self._room()
+        capacity = self._capacity()
         for feed in list(self._feeds.values()):
             if feed.state is FeedState.BUSY and feed.level == TIERS:
-                feed.wait(max(room, 1))
+                feed.wait(max(capacity, 1))
         busy = {
             pattern: feed
             for pattern, feed in self._feeds.items()
             if feed.state in (FeedState.NEW, FeedState.BUSY)
         }
-        if room <= 0 or not busy:
+        if capacity <= 0 or not busy:
             return
         if any(feed.found for feed in busy.values()):
             # A mailbox of this broker has replied at once, and the next step sends its messages.
@@ -279,25 +279,25 @@ class MailboxFeeds:
         self._feeds[first] = self._feeds.pop(first)  # Its next turn comes after the others.
         for pattern, feed in busy.items():
             if feed.state is FeedState.NEW or len(busy) == 1:
-                feed.ask(TIERS, room)
+                feed.ask(TIERS, capacity)
             elif pattern == first:
-                feed.ask(feed.level + 1, room)
+                feed.ask(feed.level + 1, capacity)
             else:
-                feed.ask(feed.level, room)
+                feed.ask(feed.level, capacity)
 
     # --- Messages ---------------------------------------------------------------------------------
 
     def _deliver(self, feeds: list[Feed], last_tier: int) -> None:
-        """Send the found messages up to this tier, while the client has room."""
+        """Send the found messages up to this tier, while the client has capacity."""
         found = [
             (item.tier, feed) for feed in feeds for item in feed.found if item.tier <= last_tier
         ]
         if not found:
             return
         found.sort(key=itemgetter(0))
-        room = max(self._room(), 0)
+        capacity = max(self._capacity(), 0)
         order = self._subscriptions.order
-        for _, feed in found[:room]:
+        for _, feed in found[:capacity]:
             if order.is_busy or not (feed.found and self._outbox.is_free()):
                 return
             self._send(feed, feed.found.pop(0))

@@ -25,7 +25,7 @@ from broker_node.protocols.mqtt.interfaces import ClientLink, Feeds, Session
 from broker_node.protocols.mqtt.mailbox_topics import is_mailbox_topic
 from broker_node.protocols.mqtt.pacing import MqttSteps, portions
 from broker_node.protocols.mqtt.receipts import reason_of
-from broker_node.protocols.mqtt.subscriptions import NO_ROOM, Subscriptions
+from broker_node.protocols.mqtt.subscriptions import NO_CAPACITY, Subscriptions
 from broker_node.protocols.mqtt.wire.packets import (
     Filter,
     MqttError,
@@ -159,9 +159,9 @@ class Filters:
             self._feeds.start(mailboxes)
         self._link.resume()
 
-    def on_room(self) -> None:
+    def on_capacity(self) -> None:
         """Continue with stored messages, which can be urgent, and then with retained ones."""
-        self._feeds.on_room()
+        self._feeds.on_capacity()
         self._subscriptions.retained.proceed()
 
     def on_access_changed(self) -> None:
@@ -239,7 +239,7 @@ class Filters:
             raise MqttError(Reason.NOT_AUTHORIZED, f"{user} may not subscribe {subject.decode()}")
         self._reserve(change, wanted.pattern)
         if not self._subscriptions.add(wanted, subs):
-            raise MqttError(Reason.QUOTA_EXCEEDED, NO_ROOM)
+            raise MqttError(Reason.QUOTA_EXCEEDED, NO_CAPACITY)
         change.accept(position, wanted)
 
     def _reserve(self, change: _Change, pattern: str) -> None:
@@ -247,7 +247,7 @@ class Filters:
         if pattern not in self._counted:
             levels = self._levels + _levels(pattern)
             if len(self._counted) >= MQTT_FILTERS_MAX or levels > MQTT_FILTER_LEVELS_MAX:
-                raise MqttError(Reason.QUOTA_EXCEEDED, NO_ROOM)
+                raise MqttError(Reason.QUOTA_EXCEEDED, NO_CAPACITY)
             self._count(pattern)
             change.new.add(pattern)
         change.checked.add(pattern)

@@ -95,10 +95,10 @@ class LiveMessageOrder:
         if self._timer is not None:
             self._timer.cancel()
 
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether more retained messages can follow, without displacing others in the queue.
 
-        They may fill half of it. After False, `Outbox.on_room` follows.
+        They may fill half of it. After False, `Outbox.on_capacity` follows.
         """
         settings = self._broker.settings
         is_short = 2 * len(self._line) < settings.max_mailbox_messages
@@ -130,7 +130,7 @@ class LiveMessageOrder:
             self._set_timer()
         while self._bytes > self._reserved_bytes:
             may_grow = self._reserved_bytes < _BYTES_MAX
-            if may_grow and self._all_waiting.has_room(self._account, _BLOCK_BYTES):
+            if may_grow and self._all_waiting.has_capacity(self._account, _BLOCK_BYTES):
                 self._reserve(_BLOCK_BYTES)
             else:
                 self._leave(next(iter(self._line)))
@@ -195,7 +195,7 @@ class LiveMessageOrder:
     def _continue(self) -> None:
         self.is_busy = False
         self.proceed()
-        self._outbox.on_room()
+        self._outbox.on_capacity()
 
     def _leave(self, number: int) -> float:
         """Remove an entry, send its live message if any, and return the time of its arrival.
@@ -224,4 +224,4 @@ class LiveMessageOrder:
             self._set_timer()
             if self._is_idle:
                 self._reached_s = self._broker.clock.monotonic_s()
-            self._outbox.on_room()  # the next round calls `proceed`
+            self._outbox.on_capacity()  # the next round calls `proceed`

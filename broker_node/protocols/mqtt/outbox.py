@@ -101,7 +101,7 @@ class Outbox:
         "_waiting",
         "_waiting_bytes",
         "_window",
-        "on_room",
+        "on_capacity",
         "receive_maximum",
     )
 
@@ -118,7 +118,7 @@ class Outbox:
         `wishes` are the properties of the CONNECT. `all_waiting` counts the waiting bytes of all
         clients.
         """
-        self.on_room: Callable[[], None] = lambda: None
+        self.on_capacity: Callable[[], None] = lambda: None
         self.receive_maximum = wishes.receive_maximum
         self._link = link
         self._session = session
@@ -153,16 +153,16 @@ class Outbox:
         self._count_waiting(-self._waiting_bytes)
         self._waiting = None
         self._in_flight.clear()
-        self.on_room = lambda: None
+        self.on_capacity = lambda: None
 
     # --- Sending ----------------------------------------------------------------------------------
 
     def is_free(self) -> bool:
-        """Whether a message with QoS 0 leaves at once. After False, `on_room` follows."""
+        """Whether a message with QoS 0 leaves at once. After False, `on_capacity` follows."""
         return not (self._waiting or self._is_closed) and self._link.is_ready()
 
-    def room(self) -> int:
-        """Return how many more messages the client takes now. After 0, `on_room` follows."""
+    def capacity(self) -> int:
+        """Return how many more messages the client takes now. After 0, `on_capacity` follows."""
         if not self.is_free():
             return 0
         return max(self._window - len(self._in_flight) - len(self._releasing), 0)
@@ -224,7 +224,7 @@ class Outbox:
         size = size_of(packet)
         # A client with fewer waiting bytes is not the cause of a lack of memory.
         is_large = self._waiting_bytes > 2 * MQTT_RETAINED_PAGE_BYTES
-        exceeds_share = is_large and not self._all_waiting.has_room(self._account, size)
+        exceeds_share = is_large and not self._all_waiting.has_capacity(self._account, size)
         if self._waiting_bytes > MQTT_WAITING_BYTES_MAX or exceeds_share:
             self._link.close(Reason.QUOTA_EXCEEDED, "the client confirms its messages too slowly")
             return
@@ -346,7 +346,7 @@ class Outbox:
             self._session.save_packet_ids(ignore_result)
 
     def _drain(self) -> None:
-        """Send the waiting packets for which the client has room, except expired live ones."""
+        """Send the waiting packets for which the client has capacity, except expired live ones."""
         while self._waiting and self._can_leave(self._waiting[0].packet):
             packet, number, on_received, since_s = self._waiting.popleft()
             self._count_waiting(-size_of(packet))
@@ -355,4 +355,4 @@ class Outbox:
                 self._transmit(packet, number, on_received)
         if not self._waiting:
             self._waiting = None
-            self.on_room()
+            self.on_capacity()

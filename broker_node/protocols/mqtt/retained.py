@@ -52,7 +52,7 @@ class RetainedReader:
         "_deliver",
         "_due",
         "_found",
-        "_has_room",
+        "_has_capacity",
         "_is_busy",
         "_new",
         "_newer",
@@ -64,12 +64,12 @@ class RetainedReader:
         self,
         broker: Broker,
         client: Port,
-        has_room: Callable[[], bool],
+        has_capacity: Callable[[], bool],
         deliver: Callable[[Filter, Message], None],
     ) -> None:
         self._broker = broker
         self._client = client
-        self._has_room = has_room
+        self._has_capacity = has_capacity
         self._deliver = deliver
         self._new: dict[str, Filter] = {}  # by pattern
         self._due: dict[str, _Search] = {}  # by pattern
@@ -105,9 +105,9 @@ class RetainedReader:
             self._newer.add(subject)
 
     def proceed(self) -> None:
-        """Continue, if the client has room."""
+        """Continue, if the client has capacity."""
         has_work = self._new or self._searches or self._found
-        if has_work and not self._is_busy and self._has_room():
+        if has_work and not self._is_busy and self._has_capacity():
             self._is_busy = True
             self._step()
 
@@ -146,14 +146,14 @@ class RetainedReader:
             self._deliver_found(self._found)
 
     def _deliver_found(self, found: Iterator[None]) -> None:
-        """Deliver messages of the page until the turn is over, or the client has no room."""
+        """Deliver messages of the page until the turn is over, or the client has no capacity."""
         if len(self._newer or ()) >= _NEWER_MAX:
             self._pause()
             return
         now_s = self._broker.clock.monotonic_s
         end_s = now_s() + SCANS_S
         for _ in found:
-            if now_s() >= end_s or not self._has_room():
+            if now_s() >= end_s or not self._has_capacity():
                 break
         else:
             self._found = None

@@ -57,7 +57,7 @@ from mq9.protocol.message import Fetched
 if TYPE_CHECKING:
     from broker_node.core import Broker
 
-NO_ROOM: Final = "the client, or the broker, has too many subscriptions"
+NO_CAPACITY: Final = "the client, or the broker, has too many subscriptions"
 
 _OUTDATED: Final = 0  # in place of the number of a place, which is never 0
 # Subscription ids are numbers, because monitoring shows them, and a filter can contain a secret.
@@ -246,7 +246,7 @@ class Subscriptions:
     def restore(self, wanted: Filter) -> None:
         """Add or replace a filter that the client has already, with the present grants."""
         if not self.add(wanted, self.permitted(wanted)):
-            self._link.close(Reason.QUOTA_EXCEEDED, NO_ROOM)
+            self._link.close(Reason.QUOTA_EXCEEDED, NO_CAPACITY)
         else:
             self.begin(wanted, wants_retained=False)
 
@@ -475,8 +475,8 @@ class Subscriptions:
 
     def _takes_retained(self) -> bool:
         if self._session.is_persistent:
-            return self._outbox.is_free() and self.order.has_room()
-        return self._outbox.room() > 0
+            return self._outbox.is_free() and self.order.has_capacity()
+        return self._outbox.capacity() > 0
 
     def _deliver_retained(self, wanted: Filter, message: Message) -> None:
         subject = message.subject

@@ -32,7 +32,7 @@ from mq9.common.files.json_depth import shallow
 from mq9.common.files.text_files import decode_text, lines_of, read_stdin, read_text
 from mq9.protocol.address import hide_owner_tokens
 
-_REST_CHARS: Final = 72  # the room for the other words of a `trust` line
+_REST_CHARS: Final = 72  # the space for the other words of a `trust` line
 # A block without its end is a corrupt key, and not an explanation.
 _KEY_IN_TEXT: Final = re.compile(
     r"-----BEGIN (?s:(?!-----BEGIN |-----END ).)*+(?:-----END [A-Z0-9 ]*-----)?|^(?:ssh-|ecdsa-|did:key:|\{).*",
@@ -88,7 +88,7 @@ def _source_of_part(part: str, place: str) -> str:
 
 
 def _as_one_source(text: str) -> str | None:
-    """Return a JWK or a key set as a single source, if a line has room for it.
+    """Return a JWK or a key set as a single source, if a line has space for it.
 
     The keys stay together, so that their file finds the line again.
     """

@@ -45,14 +45,14 @@ class AckSender:
         mail_address: str,
         group_name: str,
         inflight: InflightMessages,
-        on_room: Callable[[], None],
+        on_capacity: Callable[[], None],
     ) -> None:
-        """`on_room` is called when the consumer may fetch more messages."""
+        """`on_capacity` is called when the consumer may fetch more messages."""
         self._mail_address = mail_address
         self._group_name = group_name
         self._client = client
         self._inflight = inflight
-        self._on_room = on_room
+        self._on_capacity = on_capacity
         self._has_work = Signal()
         self._is_idle = False  # `run` waits for work
         self._is_woken = False  # a call of `_on_woken` is on its way
@@ -142,7 +142,7 @@ class AckSender:
                 self._confirm_timer = asyncio.get_running_loop().call_later(
                     CONFIRM_S, self._has_work.set
                 )
-        self._on_room()
+        self._on_capacity()
         return not has_others
 
     def _must_confirm(self) -> bool:
@@ -192,7 +192,7 @@ class AckSender:
         batches = list(self._unanswered or self._inflight.pending_acks().items())
         self._unanswered.clear()
         await self._acknowledge_all(batches)
-        self._on_room()
+        self._on_capacity()
         return bool(batches)
 
     async def _acknowledge_all(self, batches: list[tuple[Lease, list[Message]]]) -> None:

@@ -5,8 +5,8 @@ reconnects. Delivery is at least once: the broker delivers an unacknowledged mes
 consumer or to another member of the group.
 
 Two threads share the state in `InflightMessages` (inflight.py). On the background thread, one task
-fetches while there is room, and another acknowledges the handled messages (acks.py). On the event
-loop of the program, the workers or an `async for` loop handle the messages. So even while the
+fetches while there is capacity, and another acknowledges the handled messages (acks.py). On the
+event loop of the program, the workers or an `async for` loop handle the messages. So even while the
 program blocks its event loop, the broker gets its acknowledgements, and the group gets back the
 messages that nobody has started.
 
@@ -219,7 +219,7 @@ class Consumer:
         self._drain_start_s = self._drain_end_s = math.inf
         self._failure: Mq9Error | None = None
         self._has_messages = Signal()  # also set at the end, as are the next ones
-        self._has_room = Signal()
+        self._has_capacity = Signal()
         self._has_worked = Signal()  # the workers have ended, or nobody waits for them any more
         self._ended = Signal()
         self._closed = Signal()  # later than `_ended`: the last FETCH has ended too
@@ -251,7 +251,7 @@ class Consumer:
         self._reading = self._read()
         self._client = self._reading.client
         self._acks = AckSender(
-            self._client, self.mail_address, self.group_name, self._inflight, self._on_room
+            self._client, self.mail_address, self.group_name, self._inflight, self._on_capacity
         )
         self._window = Window(
             self._client,
@@ -437,10 +437,10 @@ class Consumer:
         self._is_stopping = True
 
     def stop_fetching(self) -> None:
-        """Take no more messages, and wake the tasks that wait for messages or for room."""
+        """Take no more messages, and wake the tasks that wait for messages or for capacity."""
         self.hold()
         self._has_messages.set()
-        self._has_room.set()
+        self._has_capacity.set()
         if self._work_task is not None:
             self._window.wake()
 
@@ -500,7 +500,7 @@ class Consumer:
         """Keep the buffer filled, by FETCH requests or through an open window (window.py).
 
         Each round first returns the messages that should not wait here. Then it does one thing: it
-        waits for the open window, waits for room, opens the window, or sends a FETCH.
+        waits for the open window, waits for capacity, opens the window, or sends a FETCH.
         """
         pauses_s = backoff_s()
         wait_s = self._options.get("max_wait_s", EMPTY_WAIT_S if self._until_empty else WAIT_S)
@@ -526,7 +526,7 @@ class Consumer:
                 continue
             count = self._inflight.fetch_size()
             if not count:
-                await self._wait_for_room()
+                await self._wait_for_capacity()
                 continue
             if is_caught_up and self._wants_window:
                 is_caught_up = False
@@ -692,10 +692,10 @@ class Consumer:
             self._generation = self._client.generation
             self._inflight.drop_unfenced()
 
-    def _on_room(self) -> None:
+    def _on_capacity(self) -> None:
         """A message was taken or handled. If the consumer can fetch now, wake it."""
-        if not self._has_room.is_set() and self._inflight.fetch_size():
-            self._has_room.set()
+        if not self._has_capacity.is_set() and self._inflight.fetch_size():
+            self._has_capacity.set()
 
     def _on_failure(self, failure: Mq9Error) -> None:
         """End the consumer with an error that a retry cannot fix.
@@ -715,16 +715,16 @@ class Consumer:
             log.error("consumer of %s ends: %s", self.mail_address, failure)
             call_on(self._program, self._work_task.cancel)
 
-    async def _wait_for_room(self) -> None:
+    async def _wait_for_capacity(self) -> None:
         """Wait until a worker takes a message, or the buffered messages have waited too long."""
-        self._has_room.clear()
+        self._has_capacity.clear()
         if self._is_stopping or self._inflight.fetch_size():
             return  # another thread was faster
         # This runs once for every few messages, and a plain timer costs less than a cancel scope.
         timer = None
         if self._inflight.is_buffering:
-            timer = asyncio.get_running_loop().call_later(STALLED_S, self._has_room.set)
-        await self._has_room.wait()
+            timer = asyncio.get_running_loop().call_later(STALLED_S, self._has_capacity.set)
+        await self._has_capacity.wait()
         if timer is not None:
             timer.cancel()
 
@@ -774,7 +774,7 @@ class Consumer:
             if waits:
                 self._has_messages.clear()
             message = self._inflight.next(time.monotonic())
-            self._on_room()
+            self._on_capacity()
             if message is None:
                 if not waits:
                     break
@@ -806,7 +806,7 @@ class Consumer:
     def add_workers(self, count: int) -> None:
         """Fetch for more workers, or for fewer."""
         self._inflight.add_workers(count)
-        self._has_room.set()
+        self._has_capacity.set()
         self._window.wake()
 
     def lease_of(self, msg_id: int) -> Lease | None:
@@ -832,19 +832,19 @@ class Consumer:
             self._schedule_ack(message)
         else:
             self._end_attempt(message, self._inflight.on_kept)
-            self._on_room()
+            self._on_capacity()
 
     def on_reported(self, message: Message) -> None:
         """The broker knows the outcome of a message: it needs no acknowledgement."""
         (self._pattern or self).processed_count += 1
         self._end_attempt(message, self._inflight.on_settled)
-        self._on_room()
+        self._on_capacity()
 
     def on_dropped(self, message: Message) -> None:
         """The program has stopped its work on a message. The broker may deliver it again."""
         fence = self._end_attempt(message, self._inflight.on_returned)
         self._window.on_dropped()
-        self._on_room()
+        self._on_capacity()
         # Another token means that the next attempt has arrived meanwhile. No worker has got it, so
         # it goes back to the group.
         if fence and fence != message.fence:
@@ -854,7 +854,7 @@ class Consumer:
         """Return the prefetched messages, so that they do not start during the pause."""
         if buffered := self._inflight.clear_buffer():
             Call(self._reading.loop, self._release(buffered))
-            self._on_room()
+            self._on_capacity()
 
     async def _release(self, messages: list[Returned]) -> None:
         self._unhandled["release"] += messages
@@ -919,7 +919,7 @@ class Consumer:
         attempt.
         """
         fence = self._end_attempt(message, self._inflight.on_returned)
-        self._on_room()
+        self._on_capacity()
         send_outcome = partial(
             self._client.ack,
             self.mail_address,
@@ -945,5 +945,5 @@ class Consumer:
                 message, time.monotonic()
             )
         self._acks.wake(self._reading.loop)
-        self._on_room()
+        self._on_capacity()
         return is_valid

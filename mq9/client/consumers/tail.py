@@ -72,7 +72,7 @@ class GapWarnings:
         self._next_check_s = 0.0
 
     async def check(self, wanted_id: int, found_id: int) -> bool:
-        """Warn if a gap in the ids exists because the broker needed the room of those messages.
+        """Warn if a gap in the ids exists because the broker needed the space of those messages.
 
         Messages that were deleted or have expired cause no warning. Returns whether it has warned.
         """

@@ -466,7 +466,7 @@ class MailboxInfo(msgspec.Struct, frozen=True):
     """The state of one mailbox.
 
     `created_at` and `expires_at` (0: never) are in seconds since 1970. `messages` counts the
-    readable messages, `delayed` those that are not due yet. To make room, the broker has removed
+    readable messages, `delayed` those that are not due yet. To make space, the broker has removed
     acknowledged messages up to `removed_msg_id`.
     """
 

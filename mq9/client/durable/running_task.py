@@ -157,7 +157,7 @@ class RunningTask:
         # A first attempt has nothing to load, but a sealed task must check its message.
         self.is_loaded = not self.link.is_sealed and (message.attempt == 1 or not message.task)
         self._reading = reading
-        self._make_room = make_room
+        self._add_worker = make_room
         # An update or a pause has given the task back to the broker.
         self._has_updated_state = False
         self._ends_itself = False  # `update` has reported an end, or is doing so
@@ -969,8 +969,8 @@ class RunningTask:
     async def complete(self, result: Any) -> bool:
         """Report the result. Returns False if the message still needs an ordinary acknowledgement.
 
-        The work is done, so this waits while the broker has no room. If the broker can never accept
-        the result, another run would not help: raises TaskFailed.
+        The work is done, so this waits while the broker has no capacity. If the broker can never
+        accept the result, another run would not help: raises TaskFailed.
         """
         sends = await self._take_sends() if self._sends else None
         if is_refusal(result):
@@ -1138,8 +1138,8 @@ class RunningTask:
             self._busy_threads.pop()
 
     def _give_up_place(self) -> None:
-        if self._make_room is not None:
-            self._make_room(self)
+        if self._add_worker is not None:
+            self._add_worker(self)
 
     async def _take_sends(self) -> list[dict[str, Any]] | None:
         """Take the pending messages, for a request after which no run sends them again."""

@@ -97,22 +97,22 @@ class _Submission(NamedTuple):
 class Subtasks:
     """The children of one run.
 
-    `make_room` provides another worker. With `yields_place`, the parent calls it when its children
-    are blocked.
+    `give_up_place` provides another worker. With `yields_place`, the parent calls it when its
+    children are blocked.
     """
 
     def __init__(
         self,
         run: Run,
         output: Callable[[], RunOutput],
-        make_room: Callable[[], None],
+        give_up_place: Callable[[], None],
         *,
         yields_place: bool,
     ) -> None:
         self._run = run
         self._client = run.link.client
         self._output = output
-        self._make_room = make_room
+        self._give_up_place = give_up_place
         self._yields_place = yields_place
         self._rounds = {
             f"{row.name}.{row.ref}": row.round for row in run.store.rows if row.round is not None
@@ -339,9 +339,9 @@ class Subtasks:
                 raise
             on_sent(f"{reply['mail_address']}/{reply['task']}")
         if is_own or reply["mail_address"] == run.link.address:
-            self._make_room()
+            self._give_up_place()
         elif self._yields_place and self._watcher is None and not run.link.has_ended:
-            self._watcher = asyncio.create_task(self._make_room_when_blocked())
+            self._watcher = asyncio.create_task(self._give_up_place_when_blocked())
         task = submitted_task(
             client, reply["mail_address"], reply["task"], options.get("seal_for"), new_id(msg_id)
         )
@@ -377,7 +377,7 @@ class Subtasks:
             if not (after := page.get("next")):
                 return False
 
-    async def _make_room_when_blocked(self) -> None:
+    async def _give_up_place_when_blocked(self) -> None:
         """Ask for another worker once the children are blocked, and this run cannot end.
 
         Such a run must not stop its agent, for example while a child waits for a person.
@@ -389,7 +389,7 @@ class Subtasks:
                 if not self._run.waits.can_end:
                     queue = await self._run.link.read_queue()
                     if queue.get("blocked"):
-                        self._make_room()
+                        self._give_up_place()
                         return
                 pause_s = next_pause(pause_s, FIRST_CHECK_S, CHECK_S_MAX)
 

@@ -157,7 +157,7 @@ class _Encoder:
     """Makes each value a scalar, a list, or an object whose keys say what it is."""
 
     def __init__(self) -> None:
-        self._room = _CHARS_MAX
+        self._chars_left = _CHARS_MAX
         self._path: list[int] = []  # The ids of the values around the present one.
         # This is true inside an object that is not plain data, and may be a client of a service.
         self._hides_secrets = False
@@ -170,7 +170,7 @@ class _Encoder:
             for each in type(failure).__mro__
             if issubclass(each, Exception) or each is type(failure)
         )
-        # The small fields use the room first. The result has the original order again.
+        # The small fields use the space first. The result has the original order again.
         encoded = {
             name: self._field(name, value)
             for name, value in sorted(_fields_of(failure), key=_is_large)
@@ -195,7 +195,7 @@ class _Encoder:
         return stored
 
     def add_contexts(self, excluded: list[BaseException]) -> None:
-        """Add the contexts in the remaining room, so that they displace no field or cause."""
+        """Add the contexts in the remaining space, so that they displace no field or cause."""
         for failure, stored, path in self._errors:  # The list grows during the loop.
             context = failure.__context__
             if failure.__suppress_context__:
@@ -208,7 +208,7 @@ class _Encoder:
                 self._path = path or [id(failure)]
                 if encoded := self._value(context).get("error"):
                     stored["context"] = encoded
-                    self._room -= len(encoded["message"])
+                    self._chars_left -= len(encoded["message"])
 
     def _field(self, name: str, value: Any) -> Any:
         is_plain = isinstance(value, str | int | None) or _is_without_library(type(value))
@@ -219,14 +219,14 @@ class _Encoder:
     def _value(self, value: Any) -> Any:
         """Encode a value, or only its outline if it is too large, too deep or inside itself."""
         if value is None or type(value) in (bool, int, float, exact_json.LongFloat):
-            self._room -= _ITEM_CHARS
+            self._chars_left -= _ITEM_CHARS
             if type(value) is float and not isfinite(value):
                 return {"float": str(value)}
             return value
         size = _ITEM_CHARS + _size_of(value)
-        if size > self._room or len(self._path) == _DEPTH_MAX or id(value) in self._path:
+        if size > self._chars_left or len(self._path) == _DEPTH_MAX or id(value) in self._path:
             return self._outline(value, ())
-        self._room -= size
+        self._chars_left -= size
         self._path.append(id(value))
         try:
             return self._content(value)
@@ -298,9 +298,9 @@ class _Encoder:
                     name: text for name, text in headers.items() if "cookie" not in name
                 }
         omitted: list[str] = []
-        if self._room > 0:
+        if self._chars_left > 0:
             omitted = [name for name in dir(value) if name[0] != "_" and name not in fields]
-        self._room -= sum(map(len, omitted))
+        self._chars_left -= sum(map(len, omitted))
         return {"object": fields, "of": _name_of(type(value)), "omitted": omitted}
 
 

@@ -42,7 +42,8 @@ log = logging.getLogger("mq9.client")
 # The fields of a TASK.UPDATE that contain values of the program.
 VALUES: Final = ("event", "result", "snapshot")
 REFERENCE_BYTES: Final = 1024  # A smaller snapshot gains nothing as an object.
-ROOM_WAIT_S: Final = 3600  # How long finished work waits for a broker that cannot store its result.
+# How long finished work waits for a broker that cannot store its result.
+SPACE_WAIT_S: Final = 3600
 _FINAL_CODES: Final = ("INVALID_REQUEST", "INVALID_HEADER", "INVALID_ADDRESS", "PAYLOAD_TOO_LARGE")
 
 Result = TypeVar("Result")
@@ -306,7 +307,7 @@ class TaskLink:
             return self._send(lease, name, self.name, fields, headers)
 
         # The work in a step is finished, as that in a result is.
-        return self.repeat(send, waits_for_room="steps" in fields)
+        return self.repeat(send, waits_for_space="steps" in fields)
 
     def read(
         self, name: str, task: str, fields: dict[str, Any]
@@ -340,14 +341,14 @@ class TaskLink:
         self,
         request: Callable[[Lease], Coroutine[Any, Any, Result]],
         *,
-        waits_for_room: bool = False,
+        waits_for_space: bool = False,
     ) -> Result:
         """Send a request, and repeat it until the broker has replied or the lease has ended.
 
-        Finished work must not be lost. So after the end of the function, or with `waits_for_room`,
-        this also waits for a broker whose disk or mailbox is full, for up to ROOM_WAIT_S.
+        Finished work must not be lost. So after the end of the function, or with `waits_for_space`,
+        this also waits for a broker whose disk or mailbox is full, for up to SPACE_WAIT_S.
         """
-        end_s = self.loop.time() + ROOM_WAIT_S
+        end_s = self.loop.time() + SPACE_WAIT_S
         pauses_s = None
         while True:
             lease = self.lease()
@@ -363,7 +364,7 @@ class TaskLink:
                 if failure.retry_after_s is not None and self.loop.time() < end_s:
                     await asyncio.sleep(failure.retry_after_s)
                     continue
-                can_wait = (self.has_ended or waits_for_room) and self.loop.time() < end_s
+                can_wait = (self.has_ended or waits_for_space) and self.loop.time() < end_s
                 is_temporary = isinstance(failure, UnavailableError) or can_wait
                 if isinstance(failure, Closed | RequestError) or not is_temporary:
                     raise

@@ -371,7 +371,7 @@ class Connection:
         self.exchange.on_server_error(text)
 
     def on_writable(self) -> None:
-        self.exchange.write_while_room()
+        self.exchange.write_while_writable()
 
     def on_deliveries(self, deliveries: list[Delivery]) -> None:
         self.exchange.on_deliveries(deliveries)

@@ -133,14 +133,14 @@ class Exchange:
         is_one_at_a_time = is_alone and self._was_alone
         self._was_alone = is_alone
         if is_one_at_a_time and not self._is_write_due:
-            self.write_while_room()
+            self.write_while_writable()
         elif not self._is_write_due:
             self._is_write_due = True
-            self._loop.call_soon(self.write_while_room)
+            self._loop.call_soon(self.write_while_writable)
         if token and self._tick is None:
             self._tick = self._loop.call_later(TICK_S, self._measure_congestion)
 
-    def write_while_room(self) -> None:
+    def write_while_writable(self) -> None:
         """Write frames of the outbox until the link is full."""
         self._is_write_due = False
         if self.link is None:

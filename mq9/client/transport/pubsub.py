@@ -178,7 +178,7 @@ class PubSub:
             link.pause_reading()
 
     def on_processed(self, size_bytes: int) -> None:
-        """Count a message as processed or discarded, and resume a paused link if there is room."""
+        """Count a message as processed or discarded, and resume a paused link if possible."""
         self._waiting_bytes -= size_bytes
         link = self._connection.exchange.link
         if self._is_paused and 2 * self._waiting_bytes < WAITING_BYTES_MAX and link is not None:

@@ -4,7 +4,7 @@ A call has one deadline. Until then, the client retries an attempt that fails be
 cannot answer at the moment (`UnavailableError`: not connected, connection lost, broker draining, no
 leader). The pauses double and are random, so that a thousand clients of a restarted broker do not
 all return at the same time. All other errors go to the caller at once: a wrong request stays wrong,
-and only the caller knows whether to wait until a full mailbox has room.
+and only the caller knows whether to wait until a full mailbox has capacity.
 
 The deadline moves by the time for which the link is congested: see monitoring/congestion.py.
 

@@ -172,6 +172,9 @@ ALIASES: Final = {
     "broker_node.growing_server": "broker_node.process.growing_server",
     "broker_node.ready": "broker_node.process.ready",
     "broker_node.server": "broker_node.process.server",
+    "broker_node.cluster.replication.room": "broker_node.cluster.replication.free_space",
+    "broker_node.mailbox.writing.room": "broker_node.mailbox.writing.capacity",
+    "broker_node.storage.backup_room": "broker_node.storage.backup_space",
 }
 
 

@@ -37,7 +37,7 @@ def share_of_one(limit: float, used_by_others: float) -> int:
     return ceil((limit - used_by_others) * ACCOUNT_SHARE)
 
 
-def has_room(account: str, limit: float, used: int, owners: Iterable[str]) -> bool:
+def has_capacity(account: str, limit: float, used: int, owners: Iterable[str]) -> bool:
     """Whether the account may take one more place.
 
     `owners`: the accounts of all that are taken; read only if few are free.
@@ -58,7 +58,7 @@ class Shares:
         self.used = 0
         self._used_by: dict[str, int] = {}
 
-    def has_room(self, account: str, amount: int = 1) -> bool:
+    def has_capacity(self, account: str, amount: int = 1) -> bool:
         """Whether the account may take so much more."""
         used = self.used + amount
         if used <= self.limit * ACCOUNT_SHARE:

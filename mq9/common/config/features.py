@@ -125,7 +125,7 @@ begins.
      row nor the requests.
    DROPPED_OFFSETS: a loss of data deletes the offsets of its shard. Meta nodes of level 6 would
      keep them.
-   CONNECTION_MOVES: brokers ask each other for room for a connection, and end its waits. Brokers of
+   CONNECTION_MOVES: brokers ask each other to take a connection, and end its waits. Brokers of
      level 6 would not reply.
 8. EVICTED_TASKS: a finished task can lose its steps and its result. Brokers of level 7 would repeat
      the steps in a retry.

@@ -324,7 +324,7 @@ DISCOVER_SHOW_S: Final = 1.0
 # --- Mailboxes ------------------------------------------------------------------------------------
 #: same as the published protocol
 ADDRESS_BYTES_MAX: Final = 128
-#: room for names that consist of several ids
+#: space for names that consist of several ids
 ADDRESS_BYTES_MAX_EXTENDED: Final = 256
 # 36**26 > 2**134, for the public part of a private address, and for its owner token
 GENERATED_ADDRESS_CHARS: Final = 26
@@ -378,7 +378,7 @@ KEY_BYTES_MAX: Final = 256
 TAGS_MAX: Final = 64
 #: a tag is an identifier, like a key
 TAG_BYTES_MAX: Final = 256
-#: room for several UUIDs; the broker stores only a digest
+#: space for several UUIDs; the broker stores only a digest
 MSG_ID_HEADER_BYTES_MAX: Final = 256
 #: same as JetStream
 ACK_WAIT_MS_DEFAULT: Final = 30_000
@@ -472,7 +472,7 @@ SUBTASK_DEPTH_MAX: Final = 8
 SUBTASK_CHECK_S: Final = 3600
 # changes of the state of each task in a tree: about ten attempts or questions
 TREE_TIMES_KEPT: Final = 32
-# then a reply with nodes or questions ends; it has room for 1000 usual nodes
+# then a reply with nodes or questions ends; it has space for 1000 usual nodes
 TREE_PAGE_BYTES: Final = internal_bound("reply.tree_page_bytes", 512 * 1024, least=64)
 #: stored steps of one task; each later run reads all of them
 TASK_STEPS_MAX: Final = 50_000
@@ -779,7 +779,7 @@ FOREIGN_RESULT_BYTES_MAX: Final = 4 * 1024 * 1024
 # --- Conversations and their context --------------------------------------------------------------
 #: of a task result that is copied to its conversation; the same as an event
 SESSION_RESULT_BYTES_MAX: Final = 64 * 1024
-#: of the header mq9-context: room for a few short messages
+#: of the header mq9-context: space for a few short messages
 CONTEXT_BYTES_MIN: Final = 1024
 #: half of all headers of a message
 CONTEXT_BYTES_MAX: Final = 8192
@@ -847,7 +847,7 @@ KEEPALIVE_GATHER_S: Final = 2.5
 KEEPALIVES_WAITING_MAX: Final = 50_000
 
 # --- Storage --------------------------------------------------------------------------------------
-#: SEND stops when less than max(5 %, 1 GiB) is free, so that ACK and DELETE still have room
+#: SEND stops when less than max(5 %, 1 GiB) is free, so that ACK and DELETE still have space
 DISK_RESERVE_FRACTION: Final = 0.05
 #: the 1 GiB of the line above
 DISK_RESERVE_BYTES: Final = 1024 * 1024 * 1024
@@ -871,9 +871,9 @@ DISK_SMALL_WRITE_BYTES: Final = 4 * 1024
 DISK_WATERMARK_FRACTION: Final = 0.125
 #: the same with several worker processes, if the system cannot trim their files
 DISK_WORKER_WATERMARK_FRACTION: Final = 0.5
-#: of the reserve: with less room, although all history is deleted, an operator must act
+#: of the reserve: with less space, although all history is deleted, an operator must act
 DISK_ALERT_FRACTION: Final = 0.5
-#: of the stored bytes: unread results and failed tasks keep so much when a disk needs room
+#: of the stored bytes: unread results and failed tasks keep so much when a disk needs space
 DISK_UNREAD_FRACTION: Final = 0.5
 # history is deleted in amounts of at least this size; a store varies by less without any new data
 DISK_STEP_BYTES: Final = 1024 * 1024
@@ -961,7 +961,7 @@ GC_URGENT_PAUSE_S_MAX: Final = 1.0
 GC_FORCED_GROWTH: Final = 4
 #: of the memory: all mailboxes in memory; the rest is for clients and indexes
 MAILBOX_MEMORY_SHARE: Final = 0.5
-#: of the audit log: about 10 million events; the oldest ones make room for new ones
+#: of the audit log: about 10 million events; the oldest ones make space for new ones
 AUDIT_BYTES_MAX: Final = 1024 * 1024 * 1024
 # a reader decodes a row in 1 ms
 AUDIT_EVENTS_PER_ROW: Final = 1000
@@ -1025,12 +1025,12 @@ META_LISTEN_ALONE_S: Final = 0.75
 # A meta node whose --members differs from its stored members lets the others lead, unless they
 # elect nobody in so many rounds of pre-votes. That is about 3 s, or five election timeouts.
 META_ROUNDS_DECLINED_MAX: Final = 20
-# Five meta nodes, and room to add two before two others leave. Each further one slows commits.
+# Five meta nodes, and space to add two before two others leave. Each further one slows commits.
 META_MEMBERS_MAX: Final = 7
 # Addresses of removed meta nodes that the service remembers, to recognize a repeated command and an
 # outdated --members. Every message of the leader contains them.
 META_FORMER_ADDRESSES_MAX: Final = 16
-# The name of a meta node, as a label in DNS. A Hello must have room for all names.
+# The name of a meta node, as a label in DNS. A Hello must have space for all names.
 META_NODE_NAME_CHARS_MAX: Final = 63
 # The host of a meta node, as a name in DNS.
 META_NODE_HOST_CHARS_MAX: Final = 253
@@ -1255,7 +1255,7 @@ MQTT_RETAINED_PAGE_BYTES: Final = internal_bound("mqtt_retained_page_bytes", 256
 MQTT_RETAINED_RETRY_S: Final = 1.0
 
 # --- MQTT sessions --------------------------------------------------------------------------------
-#: after its last connection, also for MQTT 3.1.1; a forgotten device needs room
+#: after its last connection, also for MQTT 3.1.1; a forgotten device needs space
 MQTT_SESSION_EXPIRY_S_MAX: Final = 30 * 86_400
 #: of one session, then old ones are dropped: a day of one message each second
 MQTT_QUEUE_MESSAGES_MAX: Final = 100_000
@@ -1309,7 +1309,7 @@ AMQP_HEADERS_BYTES_MAX: Final = 384 * 1024
 AMQP_TRANSACTION_BYTES_MAX: Final = 32 * 1024 * 1024
 #: open tasks with `reply_to` of one connection; further ones are refused
 AMQP_AWAITED_TASKS_MAX: Final = 20_000
-# a consumer with room asks again within this time, unless its client does not read
+# a consumer with capacity asks again within this time, unless its client does not read
 AMQP_ROOM_S: Final = 2.0
 #: deliveries of one channel without an acknowledgement: the largest prefetch count
 AMQP_UNACKED_MAX: Final = 65_535

@@ -1,6 +1,6 @@
 """The one limit for the depth of JSON that comes from outside. No IO.
 
-A decoder only fails at the end of the stack. So it accepts values that later code, with less room
+A decoder only fails at the end of the stack. So it accepts values that later code, with less space
 on the stack, cannot read. The limit does not apply to the payloads of messages, or to stored data.
 """
 

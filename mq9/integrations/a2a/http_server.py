@@ -15,7 +15,7 @@ from starlette.types import ASGIApp
 from uvicorn import Config, Server
 from uvicorn.protocols.http.h11_impl import H11Protocol, RequestResponseCycle
 
-from mq9.common.base.shares import has_room, network_of
+from mq9.common.base.shares import has_capacity, network_of
 from mq9.common.config.limits import A2A_CONNECTIONS_MAX, A2A_HEADER_TIMEOUT_S
 from mq9.common.net.certificates import Contents, Files, Renewed
 from mq9.common.net.dual_stack import is_dual_stack
@@ -32,7 +32,7 @@ class Connection(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as in the base class
         super().connection_made(transport)
         others = [_network(each) for each in self.connections if each is not self]
-        if self.limit_concurrency and not has_room(
+        if self.limit_concurrency and not has_capacity(
             _network(self), self.limit_concurrency, len(others), others
         ):
             self.limit_concurrency = 0

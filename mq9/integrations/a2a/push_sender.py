@@ -110,7 +110,7 @@ class _Sender:
         except msgspec.MsgspecError:
             return  # other clients can send to the mailbox
         account = f"caller {job.caller}"
-        if not self._places.has_room(account):
+        if not self._places.has_capacity(account):
             raise RetryLater(BUSY_S)
         self._places.add(account)
         try:

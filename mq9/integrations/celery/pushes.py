@@ -81,7 +81,7 @@ class Pushes:
     def report(self, lease: Lease, msg_id: int, outcome: str) -> bool:
         """Report an outcome through the window. Returns False if it needs a request instead."""
         if lease.outcome not in self._open:
-            self.wake()  # there is more room
+            self.wake()  # there is more capacity
             return False
         self._open.remove(lease.outcome)
         if outcome != "done" or not self._window.is_open:

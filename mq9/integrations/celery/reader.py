@@ -1,9 +1,9 @@
 """Fetches the messages of one channel's queues, keeps their leases, and reports their outcomes.
 
 One FETCH waits at the broker for each mailbox, and asks for as many messages as the prefetch limit
-has room for. Several of them can return together. What the program does not take within UNTAKEN_S
-goes back to the broker, so that other workers get it. A channel with one mailbox that it has
-emptied uses a window instead: pushes.py.
+has capacity for. Several of them can return together. What the program does not take within
+UNTAKEN_S goes back to the broker, so that other workers get it. A channel with one mailbox that it
+has emptied uses a window instead: pushes.py.
 
     background thread   fetches, and appends to `_ready`; renews leases; sends outcomes
     the program         `take` moves a delivery from `_ready` to `_unacked`; `settle` removes it
@@ -120,7 +120,7 @@ class Reader:
             raise for_celery(failure) from failure
         if not self._is_wanted:
             self._is_wanted = True
-            self._link.soon(self._on_room)
+            self._link.soon(self._on_capacity)
         if not self._ready or 0 < self._prefetch <= len(self._unacked):
             return None
         try:
@@ -227,7 +227,7 @@ class Reader:
                 count += 1
         return count
 
-    def _room(self) -> int:
+    def _capacity(self) -> int:
         """Return how many more messages the prefetch limit permits.
 
         Messages in `_ready` are not subtracted here. `_feed` counts them for their own mailbox
@@ -237,14 +237,14 @@ class Reader:
             return 0
         return min(BATCH_MAX, self._prefetch - len(self._unacked)) if self._prefetch else BATCH_MAX
 
-    def _on_room(self) -> None:
+    def _on_capacity(self) -> None:
         self._changed.set()
         if self._ready:
             self._wake()
 
     def _on_change(self) -> None:
         """Wake the feeds and the window, which may need another size or have to end."""
-        self._on_room()
+        self._on_capacity()
         if self._pushes is not None:
             self._pushes.wake()
 
@@ -256,20 +256,23 @@ class Reader:
                 queue in self._queues
                 and (options := self._queues[queue]().get(address)) is not None
             ):
-                room = self._room() - sum(
+                capacity = self._capacity() - sum(
                     delivery.identity[0] == address for delivery in self._ready.copy()
                 )
-                if room <= 0:
+                if capacity <= 0:
                     self._changed.clear()
                     await self._changed.wait()
                     continue
                 try:
                     if is_missing:
                         await self._link.create(address, options)
-                    prefetch, messages = self._prefetch, await self._fetch(address, room, WAIT_S)
+                    prefetch, messages = (
+                        self._prefetch,
+                        await self._fetch(address, capacity, WAIT_S),
+                    )
                     self._offer(await self._accept(queue, address, messages))
                     is_missing = has_warned = False
-                    if len(messages) < room and self._fits_window(queue, prefetch):
+                    if len(messages) < capacity and self._fits_window(queue, prefetch):
                         await self._take_pushes(queue, address, prefetch)
                 except NotFound:
                     is_missing = True
@@ -404,7 +407,7 @@ class Reader:
             if len(self._finished) > FINISHED_KEPT:
                 del self._finished[next(iter(self._finished))]
         self._report(delivery.lease, delivery.identity[1], outcome)
-        self._on_room()
+        self._on_capacity()
 
     def _report(self, lease: Lease, msg_id: int, outcome: str) -> None:
         """Report the outcome of a message.

@@ -51,7 +51,7 @@ class LaggingLeader(StubLeader):
         self._unwritten: deque[_Entry] = deque()
         self._cluster = broker.cluster
 
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         return True
 
     def _within(self, seconds: float, step: Callable[[], None]) -> None:

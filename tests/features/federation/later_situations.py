@@ -14,7 +14,7 @@ class _Here(FederatedSite):
 
 
 def _outbox(scene: BrokersWithUsers) -> Running:
-    """The other mailbox has room for one message at a time."""
+    """The other mailbox has capacity for one message at a time."""
     for _ in range(8):
         good(scene.client().send("box@eu", b"x"))
     eu = FederatedSite("eu", "us", max_mailbox_messages=1)

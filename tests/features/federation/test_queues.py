@@ -95,7 +95,7 @@ def test_stopped_critical_queue_delays_no_other_user(us: FederatedSite, eu: Fede
     assert (eu.payloads("orders.in"), us.payloads("refused.eu")) == (["of bob"], ["of eve"])
 
 
-def test_full_mailbox_leaves_room_is_named_and_purged(make_site: MakeSite) -> None:
+def test_full_mailbox_leaves_space_is_named_and_purged(make_site: MakeSite) -> None:
     us = make_site("us", "eu", peer_max_bytes=1 << 20)
     eu = make_site("eu", "us", max_mailbox_messages=1)
     us.load("anyone may send $peers.>", "anyone may receive $peers", "admin may manage $peers")

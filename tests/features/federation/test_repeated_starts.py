@@ -134,7 +134,9 @@ def test_later_message_hides_no_subtask(eu: FederatedSite, wire: Wire) -> None:
     assert eu.payloads("orders.in") == ["message", "a"]
 
 
-def test_subtask_starts_when_its_mailbox_has_room(us: FederatedSite, make_site: MakeSite) -> None:
+def test_subtask_starts_when_its_mailbox_has_capacity(
+    us: FederatedSite, make_site: MakeSite
+) -> None:
     eu = make_site("eu", "us", max_mailbox_messages=1)
     eu.load("us may send orders.>")
     eu.create("orders.in")

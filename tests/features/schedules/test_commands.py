@@ -196,7 +196,7 @@ def test_stop_at_each_step_of_a_round(tmp_path: Path, caplog: pytest.LogCaptureF
     site.broker.close()
 
 
-def test_full_mailbox_is_a_problem_until_it_has_room() -> None:
+def test_full_mailbox_is_a_problem_until_it_has_capacity() -> None:
     site = SchedulingBroker(max_mailbox_messages=1)
     site.set(every=3600, message={"payload": "report"})
     site.client.send("box", b"old")

@@ -118,7 +118,7 @@ def test_changes_while_the_model_works(
     assert histories_of(broker).waiting.used == 0
 
 
-def test_one_user_cannot_take_all_room_for_waiting_messages(
+def test_one_user_cannot_take_all_space_for_waiting_messages(
     broker: InProcessBroker, model: WordModel
 ) -> None:
     eve, bob = user(broker, "eve"), user(broker, "bob")

@@ -90,7 +90,7 @@ def test_libraries_are_imported_on_another_thread(broker):
 
 
 @pytest.mark.long
-def test_full_index_drops_the_oldest_until_there_is_room(broker):
+def test_full_index_drops_the_oldest_until_there_is_space(broker):
     talk = long_talk(broker, 1)
     words = b" ".join(b"%d" % (number % 900 + 100) for number in range(250_000))
     for _ in range(10):

@@ -98,7 +98,7 @@ def test_first_turn_is_found_after_260_turns(anywhere):
     )
 
 
-def test_progress_reports_take_no_room(anywhere):
+def test_progress_reports_take_no_space(anywhere):
     anywhere.turn("Import the prices.", "Finished.", [{"done": row} for row in range(30)])
     context = json.loads(anywhere.header("Do that again for Porto.", 1024))
     assert [each["text"] for each in context["messages"]] == ["Import the prices.", "Finished."]

@@ -120,7 +120,7 @@ class Model:
         self.tasks += [reply["task"]] if "task" in reply else []
 
     def interfere(self) -> None:
-        """Let a window get room while the next request waits for its commit."""
+        """Let a window get capacity while the next request waits for its commit."""
         if self.attempts and self.attempts[-1].fence and self.random.random() < 0.4:
             each = self.attempts.pop()
             self.client.publish(

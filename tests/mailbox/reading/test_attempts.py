@@ -117,7 +117,7 @@ def test_late_ack_without_a_fence(broker: InProcessBroker) -> None:
     assert ids(client) == [2, 5]
 
 
-def test_window_gets_the_limit_and_its_room_back(broker: InProcessBroker) -> None:
+def test_window_gets_the_limit_and_its_capacity_back(broker: InProcessBroker) -> None:
     client = broker.client()
     client.command("MAILBOX.UPDATE.box", {"attempt_timeout": 2, "retry_delay": [10]})
     worker = Worker(broker, size=1)

@@ -232,7 +232,7 @@ def test_the_index_ends_with_its_messages(box: Box) -> None:
     assert box.broker.rows(Table.FAIR_KEY) == 0
 
 
-def test_only_acknowledged_messages_make_room() -> None:
+def test_only_acknowledged_messages_make_space() -> None:
     box = Box(max_mailbox_messages=8)
     box.update(key_limit=1, ack_wait=3600)
     box.send("aaa")

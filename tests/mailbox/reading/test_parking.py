@@ -108,9 +108,9 @@ def test_search_that_frees_a_full_group_skips_nothing(box: TaggedBox) -> None:
     """The urgent tier has its turn before the search finds the expired message."""
     expiring_ids = [box.send("x", ttl=ttl_s) for ttl_s in (1, 3, 5)]
     assert box.fetch() == expiring_ids
-    while room := min(UNACKED_PER_GROUP_MAX - box.group.unacked_count, FETCH_MESSAGES_MAX):
-        box.client.send_run("box", [(b"", b"x")] * room)
-        box.fetch(count=room)
+    while capacity := min(UNACKED_PER_GROUP_MAX - box.group.unacked_count, FETCH_MESSAGES_MAX):
+        box.client.send_run("box", [(b"", b"x")] * capacity)
+        box.fetch(count=capacity)
     for _ in range(FEW):
         box.client.publish("MSG.FETCH.box", {"tags": "none", "config": {"max_wait_ms": 10_000}})
 
@@ -143,11 +143,11 @@ def test_message_goes_to_the_first_window_that_can_take_it(box: TaggedBox, seed:
             tag = chance.choice(("", "a", "b", "c"))
             tags[box.send(tag) if tag else box.client.send("box", b"m")["msg_id"]] = tag
         for worker in list(line):
-            room = size - list(held.values()).count(worker)
+            capacity = size - list(held.values()).count(worker)
             free = [
                 each for each in tags if each not in held and wanted[worker] in ("", tags[each])
             ]
-            assert worker.ids() == free[:room]
-            if free[:room]:
-                held |= dict.fromkeys(free[:room], worker)
+            assert worker.ids() == free[:capacity]
+            if free[:capacity]:
+                held |= dict.fromkeys(free[:capacity], worker)
                 line.append(line.pop(line.index(worker)))

@@ -182,7 +182,7 @@ def test_a_repeated_request_replaces_the_window(
     assert worker.ids() == [2, 3]
 
 
-def test_windows_of_one_connection_do_not_share_their_room(
+def test_windows_of_one_connection_do_not_share_their_capacity(
     broker: InProcessBroker, sender: InProcessClient
 ) -> None:
     """Two workers of a program can have different speeds."""

@@ -1,4 +1,4 @@
-"""A mailbox or a quota is reported before it refuses work, and only if the broker cannot make room."""
+"""A mailbox or a quota is reported before it refuses work, and only if the broker cannot make space."""
 
 from __future__ import annotations
 

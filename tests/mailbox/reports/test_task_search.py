@@ -126,6 +126,6 @@ def test_flows_are_limited_in_number_and_time() -> None:
     for number in range(FLOWS_MAX + 1):
         send(create(client, f"box{number}"), to=f"box{number}")
     assert flows.report(now_ms).is_partial
-    assert 0 < len(flows.report(now_ms).flows) < FLOWS_MAX  # other accounts still have room
+    assert 0 < len(flows.report(now_ms).flows) < FLOWS_MAX  # other accounts still have capacity
     assert flows.report(now_ms + FLOWS_SPAN_S * 1000).flows == []
     broker.close()

@@ -1,4 +1,4 @@
-"""Finished tasks make room for new ones, in a known order, and a caller learns what is gone."""
+"""Finished tasks make space for new ones, in a known order, and a caller learns what is gone."""
 
 from __future__ import annotations
 
@@ -241,7 +241,7 @@ def test_new_task_keep_applies_to_finished_tasks_and_batches(desk: TightMailboxe
 @pytest.mark.parametrize(
     "sizes", [{"steps": 10_000}, {"result": 10_000}, {"result": 10_000, "is_read": False}], ids=str
 )
-def test_idle_agent_leaves_room_in_the_quota_for_another_one(sizes: Reply) -> None:
+def test_idle_agent_leaves_space_in_the_quota_for_another_one(sizes: Reply) -> None:
     with TightMailboxes("quota") as desk:
         desk.flood(30, "other", **sizes)
         desk.wait(1)

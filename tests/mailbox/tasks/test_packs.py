@@ -157,7 +157,7 @@ def test_packed_and_unpacked_tasks_are_evicted() -> None:
 
 
 def test_full_mailbox_frees_no_row_twice() -> None:
-    """A message that needs room makes the reclaimer pack at once, and then looks for tasks to trim."""
+    """A message that needs space makes the reclaimer pack at once, and then looks for tasks to trim."""
     with TightMailboxes() as desk:
         for number in range(3):
             good(

@@ -83,7 +83,7 @@ class TightMailboxes(TaskMailboxes):
         return [self.finish(self.begin(box), **sizes) for _ in range(count)]
 
     def fill(self, box: str = "box") -> Reply:
-        """Submit tasks of a low priority until not even a small one has room. Returns the refusal."""
+        """Submit tasks of a low priority until not even a small one fits. Returns the refusal."""
         for size in (40_000, 4000, 1):
             for _ in range(40):
                 self.tick()

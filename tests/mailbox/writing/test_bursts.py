@@ -35,7 +35,7 @@ def test_no_message_of_a_failed_commit_is_stored(options: dict[str, int]) -> Non
     broker.close()
 
 
-def test_messages_without_room_are_rejected() -> None:
+def test_messages_without_capacity_are_rejected() -> None:
     broker = InProcessBroker(max_mailbox_messages=3, max_mailbox_bytes=1000)
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "count"})

@@ -104,7 +104,7 @@ def test_only_unused_parts_expire(broker: OneBroker) -> None:
     assert size_of(client) == 0
 
 
-def test_files_need_room_and_acknowledged_ones_give_it(broker: OneBroker) -> None:
+def test_files_need_space_and_acknowledged_ones_give_it(broker: OneBroker) -> None:
     client = broker.client()
     old, new = File(parts=(bytes(30_000),) * 2).put(client), File(parts=(bytes(50_000),) * 3)
     old.send(client)

@@ -95,7 +95,7 @@ def test_mailbox_in_memory_has_no_archive(broker: ArchivingBroker) -> None:
 
 
 def test_only_chosen_messages_are_archived_and_kept(broker: ArchivingBroker) -> None:
-    """The others make room when all groups have acknowledged them."""
+    """The others make space when all groups have acknowledged them."""
     client = broker.client()
     kept = []
     for number in range(100):

@@ -26,7 +26,7 @@ MESSAGES = [
     (header_block(msg_id="b"), b"x" * 400),
     (header_block(msg_id="first"), b"x" * 300),
     (header_block(msg_id="c"), b"x" * 300),
-    (header_block(msg_id="d"), b"x"),  # has room where only bytes are missing
+    (header_block(msg_id="d"), b"x"),  # fits where only bytes are missing
     (header_block(msg_id="e", priority="unknown"), b"x" * 300),
     (header_block(msg_id="f", key="key"), b"x" * 300),
     (b"", b"x" * 300),

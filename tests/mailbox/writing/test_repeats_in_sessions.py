@@ -7,13 +7,13 @@ import pytest
 from mq9.testing.broker import InProcessBroker, header_block
 from tests.mailbox.writing.sends import fetch, stored
 
-ROOM = 8  # messages in a mailbox
+CAPACITY = 8  # messages in a mailbox
 GENERATED_ID = "1%030x"  # as a client library makes it
 
 
 @pytest.fixture
 def client():
-    broker = InProcessBroker(embedding="none", max_mailbox_messages=ROOM)
+    broker = InProcessBroker(embedding="none", max_mailbox_messages=CAPACITY)
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "in"})
     client.command("MAILBOX.CREATE", {"name": "talk", "retention": "forever"})
@@ -22,7 +22,7 @@ def client():
 
 
 def fill_session(client):
-    for _ in range(ROOM):
+    for _ in range(CAPACITY):
         client.send("talk", b"filler")
 
 
@@ -34,7 +34,7 @@ def remove_session(client):
     ("obstruct", "code"), [(fill_session, "MAILBOX_FULL"), (remove_session, "MAILBOX_NOT_FOUND")]
 )
 @pytest.mark.parametrize("options", [{}, {"task": "new"}], ids=["message", "task"])
-def test_repeated_send_needs_no_room_in_its_session(client, options, obstruct, code):
+def test_repeated_send_needs_no_capacity_in_its_session(client, options, obstruct, code):
     def send(number):
         return client.send("in", b"job", session="talk", msg_id=GENERATED_ID % number, **options)
 
@@ -47,7 +47,7 @@ def test_repeated_send_needs_no_room_in_its_session(client, options, obstruct, c
 
 
 @pytest.mark.slow
-def test_repeated_entry_needs_no_room_in_its_session(client):
+def test_repeated_entry_needs_no_capacity_in_its_session(client):
     task = client.send("in", b"job", session="talk", task="new", context=1024)["task"]
     body = {"fence": fetch(client)["fence"], "append": "an entry"}
 

@@ -1,4 +1,4 @@
-"""Mailboxes that work for months: acknowledged and expired messages make room for new ones, and others never disappear."""
+"""Mailboxes that work for months: acknowledged and expired messages make space for new ones, and others never disappear."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_queue_continues_after_more_messages_than_its_limit(client: InProcessCli
     assert fetch(client, "box", "later") == left, "a later group reads what is left"
 
 
-def test_run_of_sends_makes_room(client: InProcessClient) -> None:
+def test_run_of_sends_makes_space(client: InProcessClient) -> None:
     assert not send(client, "box", 100)
     ack(client, "box", fetch(client, "box"))
     replies = client.send_run("box", [(b"", b"x")] * 60)

@@ -37,7 +37,7 @@ def expire(office: MailboxWithUsers) -> None:
 
 @on_both
 @each_kind
-def test_share_leaves_room_for_others(is_cluster: bool, fill: Fill, what: str) -> None:
+def test_share_leaves_space_for_others(is_cluster: bool, fill: Fill, what: str) -> None:
     with MailboxWithUsers(is_cluster, max_mailbox_bytes=20 * 512) as office:
         assert [fill(office.eve).get("code") for _ in range(19)] == [None] * 18 + ["MAILBOX_FULL"]
         office.restart()

@@ -27,7 +27,7 @@ LIMITS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("limit", LIMITS)
-def test_consumer_with_room_comes_before_the_limits(amqp: Port, limit: str) -> None:
+def test_consumer_with_capacity_comes_before_the_limits(amqp: Port, limit: str) -> None:
     publisher, worker = with_queue(amqp, **LIMITS[limit]), amqp()
     worker.consume("jobs", no_ack=True)
     amqp.advance(2 * AMQP_ROOM_S)
@@ -49,8 +49,8 @@ def test_limits_apply_beyond_the_prefetch(amqp: Port, limit: str, left: list[int
 
 
 @pytest.mark.parametrize("limit", LIMITS)
-def test_room_from_acknowledgements_comes_before_the_limits(amqp: Port, limit: str) -> None:
-    """The second fetch of the worker begins to wait while it has room for only one message."""
+def test_capacity_from_acknowledgements_comes_before_the_limits(amqp: Port, limit: str) -> None:
+    """The second fetch of the worker begins to wait while it has capacity for only one message."""
     publisher, worker = with_queue(amqp, **LIMITS[limit]), amqp()
     worker.consume("jobs", 10)
     for count in (9, 10):
@@ -61,7 +61,7 @@ def test_room_from_acknowledgements_comes_before_the_limits(amqp: Port, limit: s
         amqp.advance(0.1)
 
 
-def test_room_of_a_closed_connection_ends(amqp: Port) -> None:
+def test_capacity_of_a_closed_connection_ends(amqp: Port) -> None:
     publisher, worker = with_queue(amqp, **LIMITS["drop"]), amqp()
     worker.consume("jobs")
     worker.disconnect()

@@ -43,8 +43,8 @@ def test_waiting_consumer_gets_what_expires_at_once(
     assert publisher.consume("unread") == []
 
 
-def test_first_short_lives_fill_the_present_room_and_no_more(amqp: Port) -> None:
-    """The fetch of the worker has begun to wait with room for one message."""
+def test_first_short_lives_fill_the_present_capacity_and_no_more(amqp: Port) -> None:
+    """The fetch of the worker has begun to wait with capacity for one message."""
     publisher, worker = with_queue(amqp), amqp()
     worker.consume("jobs", 5)
     publisher.send(burst(4))

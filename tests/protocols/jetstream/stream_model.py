@@ -206,7 +206,7 @@ class Run:
                 "error" in json.loads(reply.payload) or wanted.get("duplicate")
                 for [reply], wanted in changes
             )
-            self.broker.advance(1)  # the broker finds that the disk has room
+            self.broker.advance(1)  # the broker finds that the disk has free space
         else:
             assert all(
                 wanted.items() <= json.loads(reply.payload).items() for [reply], wanted in changes

@@ -73,7 +73,7 @@ def test_a_request_ends_with_a_status(
     assert info(js)["num_pending"] == 2 - count
 
 
-def test_abandoned_requests_make_room_and_get_nothing(js: JsClient) -> None:
+def test_abandoned_requests_make_space_and_get_nothing(js: JsClient) -> None:
     make_stream(js)
     create(js, max_waiting=1)
     js.listen("gone")

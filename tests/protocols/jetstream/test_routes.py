@@ -131,7 +131,7 @@ def test_directory_has_a_limit(js: JsClient) -> None:
     assert "error" not in js.api("STREAM.CREATE.S", {"name": "S"})
 
 
-def test_an_account_leaves_room_in_the_directory(js: JsClient) -> None:
+def test_an_account_leaves_space_in_the_directory(js: JsClient) -> None:
     directory, config = js.broker.broker.parts[Directory], {"subjects": ["a.b.c"]}
     greedy, other = JsClient(js.broker), JsClient(js.broker)
     greedy.account, other.account = Principal("greedy"), Principal("other")
@@ -143,7 +143,7 @@ def test_an_account_leaves_room_in_the_directory(js: JsClient) -> None:
     assert "error" not in other.api("STREAM.CREATE.B", {"name": "B"})
 
 
-def test_outlet_reports_interest_and_room(js: JsClient) -> None:
+def test_outlet_reports_interest_and_capacity(js: JsClient) -> None:
     outlet, calls = js.broker.broker.parts[StreamHost].outlet, []
     outlet.watch(
         b"to.x", lambda: calls.append((outlet.has_interest(b"to.x"), outlet.is_ready(b"to.x")))

@@ -111,7 +111,7 @@ def test_full_mailbox_takes_no_part_of_a_batch(site: ServerProcess) -> None:
             produce(client, topic, records(*[b"a"] * (MESSAGES_MAX + 1))).error
             == ErrorCode.MESSAGE_TOO_LARGE
         )
-        # a duplicate needs no room
+        # a duplicate needs no capacity
         assert [produce(client, topic, most, producer, 0).offset for _ in range(2)] == [1, 1]
         assert (
             produce(client, topic, records(b"b", b"c", b"d")).error == ErrorCode.KAFKA_STORAGE_ERROR

@@ -124,11 +124,11 @@ def test_silent_broker_gets_nothing_after_a_takeover(site: ClusterWithDevice) ->
     assert site.receive() == [1, 2]
 
 
-@pytest.mark.parametrize("room_after_s", [3, FORWARD_WAIT_S + 0.5, FORWARD_WAIT_S + 3])
+@pytest.mark.parametrize("capacity_after_s", [3, FORWARD_WAIT_S + 0.5, FORWARD_WAIT_S + 3])
 def test_message_is_returned_again_if_its_release_is_lost(
-    site: ClusterWithDevice, room_after_s: float
+    site: ClusterWithDevice, capacity_after_s: float
 ) -> None:
-    """The device has room for one message. A live one takes it, so the broker must return the one from the queue."""
+    """The device has capacity for one message. A live one takes it, so the broker must return the one from the queue."""
     site.connect("b", receive_maximum=1)
     assert site.device.subscribe("$share/all/live") == [1]
     site["b"].broker.core.publish(b"live", b"", b"", b"live", None)
@@ -141,7 +141,7 @@ def test_message_is_returned_again_if_its_release_is_lost(
     site.loop.call_later(
         FORWARD_WAIT_S + 0.3, lambda: setattr(link, "queued_bytes_max", PEER_QUEUE_BYTES_MAX)
     )
-    site.advance(room_after_s)
+    site.advance(capacity_after_s)
     site.device.ack(live)
     site.advance(5)
     assert site.receive() == [1, 2]

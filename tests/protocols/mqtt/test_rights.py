@@ -69,7 +69,7 @@ def test_filter_follows_its_grant(scene: BrokersWithUsers, pattern: str) -> None
         assert bool(device.drain()) == bool(lines)
 
 
-def test_wills_of_one_user_leave_room_for_others(scene: BrokersWithUsers) -> None:
+def test_wills_of_one_user_leave_space_for_others(scene: BrokersWithUsers) -> None:
     shares = scene.brokers[-1].broker.parts[MqttSessions].host.filter_bytes
     shares.limit = 100_000
     will = Publish("gone", b"x" * 9000, properties=Properties(will_delay_s=5))

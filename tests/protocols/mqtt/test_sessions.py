@@ -205,7 +205,7 @@ def test_failed_commits_change_nothing(broker: InProcessBroker, store: FillingSt
     assert (list(device.session.filters), device.payloads()) == (["a"], [b"later"])
 
 
-def test_filters_of_one_user_leave_room_for_others(guarded: InProcessBroker) -> None:
+def test_filters_of_one_user_leave_space_for_others(guarded: InProcessBroker) -> None:
     guarded.broker.parts[MqttSessions].host.filter_bytes.limit = 10_000
     greedy = Device(guarded, "edge", user="mallory")
     assert greedy.subscribe("/" * 33) == [None]

@@ -540,8 +540,8 @@ class Routing:
         size_bytes = 0
         for each, bindings in zip(burst, routes, strict=False):
             size_bytes += len(bindings) * len(each.message.payload)
-            # A commit checks the room of its queues once, so it can have only one copy for a queue
-            # with a limit.
+            # A commit checks the capacity of its queues once, so it can have only one copy for a
+            # queue with a limit.
             must_be_first = len(bindings) > 1 and any(binding.is_limited for binding in bindings)
             if routed and (must_be_first or size_bytes > AMQP_COPIES_BYTES_MAX):
                 break

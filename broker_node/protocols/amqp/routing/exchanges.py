@@ -304,7 +304,7 @@ class Exchanges:
         if table.declared.get("type") == "headers":
             check_mode(binding.arguments)
         old = table.by_queue.get(binding.queue, {}).get(binding.name)
-        if old is None and not table.shares.has_room(binding.account):
+        if old is None and not table.shares.has_capacity(binding.account):
             raise error(
                 "LIMIT_EXCEEDED",
                 reason=f"{AMQP_BINDINGS_MAX} bindings of one exchange, or a share of them",
@@ -414,7 +414,7 @@ class Exchanges:
         return routes
 
     async def store(self, request: Request, ask: Ask) -> list[_Result]:
-        """Store each message in all its queues that have room, or in none."""
+        """Store each message in all its queues that have capacity, or in none."""
         partition = self._partition
         mailbox, _ = await self._find(request, ask)
         bindings = [binding for each in ask.messages for binding in each.bindings]

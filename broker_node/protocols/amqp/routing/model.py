@@ -204,7 +204,7 @@ class Opened(msgspec.Struct, array_like=True):
     timeout_ms: int = 0  # for an acknowledgement; 0: none
     counts_deliveries: bool = False  # in the header x-delivery-count
     is_active: bool = True  # False: another consumer is the single active one
-    has_limits: bool = False  # the queue has `QueueRules`, which need each consumer's room
+    has_limits: bool = False  # the queue has `QueueRules`, which need each consumer's capacity
 
 
 class Copies(msgspec.Struct, array_like=True):

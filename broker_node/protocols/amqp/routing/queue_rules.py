@@ -2,10 +2,10 @@
 
 The core calls `QueueRules` at these moments:
 
-    a SEND           check_room         rejects the message, with `x-overflow: reject-publish`
+    a SEND           check_capacity     rejects the message, with `x-overflow: reject-publish`
     a commit begins  on_changed         plans `trim`, which drops the first messages if they are
                                         too old or too many
-    a FETCH          on_room            notes the credit of the consumer (credit.py)
+    a FETCH          on_capacity        notes the credit of the consumer (credit.py)
                      withholds          drops a message that has expired since the last `trim`
     a rejection      takes_dead_letter  drops the message, if the queue has a dead letter exchange
 
@@ -101,7 +101,7 @@ class QueueRules:
 
     # --- Publishing -------------------------------------------------------------------------------
 
-    def check_room(self, payload_bytes: int) -> None:
+    def check_capacity(self, payload_bytes: int) -> None:
         if not self._rejects_when_full:
             return
         name = self._mailbox.name
@@ -142,10 +142,10 @@ class QueueRules:
 
     # --- Consuming --------------------------------------------------------------------------------
 
-    def on_room(self, owner: int, feed: int, room: int) -> None:
+    def on_capacity(self, owner: int, feed: int, capacity: int) -> None:
         consumer = (owner, feed)
-        if room > 0:
-            self._credit.grant(consumer, room)
+        if capacity > 0:
+            self._credit.grant(consumer, capacity)
             return
         had_credit = self._credit.revoke(consumer)
         if had_credit and self._mailbox.messages:  # The limits apply to more messages.

@@ -65,7 +65,7 @@ from broker_node.protocols.amqp.routing.model import (
     require,
 )
 from broker_node.protocols.amqp.routing.queue_rules import QueueRules, needs_rules
-from mq9.common.base.shares import has_room
+from mq9.common.base.shares import has_capacity
 from mq9.common.config.limits import AMQP_OWNER_WAIT_S, AMQP_QUEUE_USERS_MAX
 from mq9.errors import Mq9Error, error
 
@@ -205,7 +205,7 @@ class Queues(PartitionPart):
             mailbox.rules.declared = declared
         elif declared.has_short_lives:
             self._add_rules(mailbox, declared)
-            self._queue(mailbox).ask_for_room()  # The new rules know no consumer's credit yet.
+            self._queue(mailbox).ask_for_capacity()  # The new rules know no consumer's credit yet.
         self.set_alarm(mailbox, declared)
         if declared != old:
             mailboxes.update(
@@ -400,7 +400,7 @@ class Queues(PartitionPart):
             self.extension.check_reachable(next(iter(others)))
             raise AmqpError(Code.ACCESS_REFUSED, f"queue '{ask.name}' in exclusive use")
         accounts = (declared.accounts.get(each, "") for each in others)
-        is_within_share = has_room(account, AMQP_QUEUE_USERS_MAX, len(others), accounts)
+        is_within_share = has_capacity(account, AMQP_QUEUE_USERS_MAX, len(others), accounts)
         if not is_within_share or len(declared.turns) >= AMQP_QUEUE_USERS_MAX:
             raise error(
                 "LIMIT_EXCEEDED",

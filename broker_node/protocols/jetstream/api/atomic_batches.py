@@ -204,8 +204,8 @@ def _check(stream: Stream, publications: list[Publication]) -> list[Draft]:
         _check_place(publication, totals)
         drafts.append(check_draft(stream, publication, totals.get(subject)))
         totals[subject] = drafts[-1].total
-    stream.scheduler.check_room(author, sum([draft.due_ms > 0 for draft in drafts]))
-    _check_room(stream, drafts)
+    stream.scheduler.check_capacity(author, sum([draft.due_ms > 0 for draft in drafts]))
+    _check_capacity(stream, drafts)
     return drafts
 
 
@@ -228,25 +228,25 @@ def _check_place(publication: Publication, earlier: dict[bytes, int | None]) -> 
         raise JetStreamError(500, 10111, f"batch rollup {rollup.decode()} invalid")
 
 
-def _check_room(stream: Stream, drafts: list[Draft]) -> None:
-    """Raise an error unless the stream has room for all messages of the batch together."""
+def _check_capacity(stream: Stream, drafts: list[Draft]) -> None:
+    """Raise an error unless the stream has capacity for all messages of the batch together."""
     config = stream.config
     writer = stream.writer
     mailbox = stream.mailbox
     size = sum(writer.size_of(draft.message) for draft in drafts)
-    if not mailbox.backend.has_room(mailbox.definition.account, size):
+    if not mailbox.backend.has_capacity(mailbox.definition.account, size):
         raise error("STORAGE_FULL")
     if config.discard != "new":
         return
     added = 0
     is_any_full = False
     for subject, count in Counter(draft.message.reply for draft in drafts).items():
-        room = count
+        capacity = count
         if config.max_msgs_per_subject > 0:
             _, total = writer.head(subject)
-            room = max(config.max_msgs_per_subject - total, 0)
-        added += min(count, room)  # The others replace messages of their subject.
-        if count > room:
+            capacity = max(config.max_msgs_per_subject - total, 0)
+        added += min(count, capacity)  # The others replace messages of their subject.
+        if count > capacity:
             is_any_full = True
     if is_any_full and config.discard_new_per_subject:
         raise JetStreamError(503, 10077, "maximum messages per subject exceeded")

@@ -29,7 +29,7 @@ from broker_node.protocols.jetstream.streams.retained_space import (
     with_account,
     without_account,
 )
-from broker_node.protocols.jetstream.streams.storing import check_room, store
+from broker_node.protocols.jetstream.streams.storing import check_capacity, store
 from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.stream_reader import Head
 from broker_node.protocols.jetstream.streams.streams import Streams
@@ -160,8 +160,8 @@ def _retain(request: Request, call: ParsedSubject) -> None:
     new = replace(new, header=with_account(new.header, request.account.name))
     message = stream.record_of(subject, new, int(ttl_s))
     space = RetainedSpace.of(stream)
-    space.check(message, request.partition.mailboxes.quotas.room(request.account, "bytes"))
-    check_room(stream, message, b"")
+    space.check(message, request.partition.mailboxes.quotas.remaining(request.account, "bytes"))
+    check_capacity(stream, message, b"")
     store(stream, message, {}, lambda failure, _: request.finish(failure))
 
 

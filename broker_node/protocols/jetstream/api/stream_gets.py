@@ -285,12 +285,12 @@ class _Batch:
         self._get = get
         self._pending = pending  # the matching messages that are not sent
         self._last = 0  # the last sequence that is sent
-        self._room_bytes = get.max_bytes or DIRECT_BATCH_BYTES_MAX  # within the client's limit
+        self._bytes_left = get.max_bytes or DIRECT_BATCH_BYTES_MAX  # within the client's limit
         self._sent_bytes = 0  # with the added headers, for the broker's limit
-        self.room = get.batch or pending
+        self.capacity = get.batch or pending
 
     def send(self, entry: Entry) -> None:
-        """Send a message. Then `room` says how many can follow."""
+        """Send a message. Then `capacity` says how many can follow."""
         message = entry.message
         self._pending = max(self._pending - 1, 0)
         header = b""
@@ -298,10 +298,10 @@ class _Batch:
             header = _header(self._stream, entry, _BATCH_LINES % (self._pending, self._last))
         self._request.respond(message.payload, header)
         self._last = entry.seq
-        self._room_bytes -= len(message.reply) + len(message.header) + len(message.payload)
+        self._bytes_left -= len(message.reply) + len(message.header) + len(message.payload)
         self._sent_bytes += _LINES_BYTES + len(message.header) + len(message.payload)
-        is_full = self._room_bytes <= 0 or self._sent_bytes >= DIRECT_BATCH_BYTES_MAX
-        self.room = 0 if is_full else self.room - 1
+        is_full = self._bytes_left <= 0 or self._sent_bytes >= DIRECT_BATCH_BYTES_MAX
+        self.capacity = 0 if is_full else self.capacity - 1
 
     def end(self, lines: bytes = b"") -> None:
         """Send the last reply."""
@@ -318,10 +318,10 @@ def _send_batch(request: Request, stream: Stream, get: Get) -> Scan:
     position = _first_seq(stream, get) - 1
     pending = yield from stream.count(wanted, position)
     batch = _Batch(request, stream, get, pending)
-    while batch.room and position < stream.last_seq:
-        entries, position = stream.read_after(position, wanted, batch.room)
+    while batch.capacity and position < stream.last_seq:
+        entries, position = stream.read_after(position, wanted, batch.capacity)
         for entry in entries:
-            if batch.room:
+            if batch.capacity:
                 batch.send(entry)
         yield STREAM_STEP_ROWS
     batch.end()
@@ -345,6 +345,6 @@ def _send_last_ones(request: Request, stream: Stream, get: Get) -> Scan:
     seqs = sorted(seq for seq in seqs if seq >= first)
     batch = _Batch(request, stream, get, len(seqs))
     for seq in seqs:
-        if batch.room and (message := stream.read(seq)) is not None:
+        if batch.capacity and (message := stream.read(seq)) is not None:
             batch.send(Entry(seq, message))
     batch.end(b"Nats-UpTo-Sequence: %d\r\n" % until)

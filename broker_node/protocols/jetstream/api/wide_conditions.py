@@ -50,7 +50,7 @@ def after_search(
     found = search_briefly(stream, patterns) if patterns else {}
     if found is not None:
         run(found, then)
-    elif shares.has_room(account, size_bytes):
+    elif shares.has_capacity(account, size_bytes):
         audit = request.partition.audit
         steps = scan(then if audit is None else audit.bind(then))
         next(steps)

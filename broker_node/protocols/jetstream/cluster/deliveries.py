@@ -50,8 +50,8 @@ class RemoteDeliveries:
     """The `OtherBrokers` of the outlet. `notices` contains the functions for their messages.
 
     It has both roles. As the broker of a consumer, it sends a question after each `_PART_BYTES` on
-    a way, and reports no room while `_PARTS_MAX` questions are open. As the broker of a subscriber,
-    it answers each question with one confirmation. All counts end with their link.
+    a way, and reports no capacity while `_PARTS_MAX` questions are open. As the broker of a
+    subscriber, it answers each question with one confirmation. All counts end with their link.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class RemoteDeliveries:
         self._random = random_unit
         self._sent: Counter[Way] = Counter()  # bytes since the last question
         self._unconfirmed: Counter[Way] = Counter()  # questions
-        self._congested: set[bytes] = set()  # subjects that wait for room on a link
+        self._congested: set[bytes] = set()  # subjects that wait for capacity on a link
         # The open questions of other brokers: how many, and the watcher that confirms them.
         self._questions: dict[Way, tuple[int, Callable[[], None]]] = {}
         self.notices = {
@@ -107,11 +107,13 @@ class RemoteDeliveries:
         return sum(sub.count for members in queues if members[0].queue == queue for sub in members)
 
     def is_ready(self, to: bytes) -> bool:
-        """Whether each group of subscribers that a consumer waits for has a member with room."""
+        """Whether each group of subscribers that a consumer awaits has a member with capacity."""
         groups = awaited(to, *self._match(to))
-        return all(any(self._has_room(sub, to) for sub in members) for members in groups if members)
+        return all(
+            any(self._has_capacity(sub, to) for sub in members) for members in groups if members
+        )
 
-    def _has_room(self, sub: RemoteSub, to: bytes) -> bool:
+    def _has_capacity(self, sub: RemoteSub, to: bytes) -> bool:
         """Whether the way to a subscriber takes more. A congested link also plans a wake-up."""
         link = _link_of(sub)
         if link.is_half_full:
@@ -137,8 +139,8 @@ class RemoteDeliveries:
         groups: dict[PeerLink, list[bytes]] = {link: [] for link in with_plain}
         for members in queues:
             if members[0].queue not in served:
-                with_room = [sub for sub in members if self._has_room(sub, message.to)]
-                chosen = self._choose(with_room or members)
+                with_capacity = [sub for sub in members if self._has_capacity(sub, message.to)]
+                chosen = self._choose(with_capacity or members)
                 groups.setdefault(_link_of(chosen), []).append(chosen.queue)
         for link, names in groups.items():
             payload = msgspec.msgpack.encode((message, names, link in with_plain))

@@ -510,7 +510,7 @@ class Consumer:
         unacked = self.unacked
         sender = self.sender
         items = self.owner.items
-        is_share_full = self._has_acks and not items.has_room(self.head.account, _STEP_MESSAGES)
+        is_share_full = self._has_acks and not items.has_capacity(self.head.account, _STEP_MESSAGES)
         if is_share_full:
             open_max = 1
         elif self.config.max_ack_pending > 0:
@@ -518,8 +518,8 @@ class Consumer:
         else:
             open_max = CONSUMER_UNACKED_MAX
 
-        room = min(_STEP_MESSAGES, open_max - len(unacked.open))
-        count, size = deliver_burst(self, room, _STEP_BYTES, now_s)
+        count_max = min(_STEP_MESSAGES, open_max - len(unacked.open))
+        count, size = deliver_burst(self, count_max, _STEP_BYTES, now_s)
         for step in range(_STEP_MESSAGES - count):
             if not sender.is_wanted:
                 return inf
@@ -531,7 +531,7 @@ class Consumer:
             elif self.backlog.count and len(unacked.open) < open_max:
                 seq = self.backlog.first()
             elif self.backlog.count and is_share_full:
-                return now_s + _RETRY_S  # No event reports that the share has room again.
+                return now_s + _RETRY_S  # No event reports that the share has capacity again.
             else:
                 return inf
             if not sender.is_ready(now_s):

@@ -249,7 +249,7 @@ class Consumers:
         places.limit = min(limit, STREAM_CONSUMERS_MAX) if is_shared else STREAM_CONSUMERS_MAX
         if 0 < limit <= len(self):
             return False
-        return places.has_room(account) and self._broker_places.has_room(account)
+        return places.has_capacity(account) and self._broker_places.has_capacity(account)
 
     def create(
         self,
@@ -269,8 +269,10 @@ class Consumers:
                 "DATA_DAMAGED", reason="a record of a consumer of this stream cannot be read"
             )
         needed_items = 1 + config.filter_tokens
-        if not self._has_place(account, author) or not self.items.has_room(account, needed_items):
-            raise _no_room()
+        if not self._has_place(account, author) or not self.items.has_capacity(
+            account, needed_items
+        ):
+            raise _no_capacity()
         if config.is_stored and not stream.mailbox.backend.is_writable:
             if config.durable_name or config.ack_policy != "none":
                 raise stream.mailbox.backend.refuse()
@@ -392,8 +394,8 @@ class Consumers:
         """Change the configuration and the author. `done` runs when they are durable."""
         old, old_head = consumer.config, consumer.head
         more_tokens = config.filter_tokens - old.filter_tokens
-        if more_tokens > 0 and not self.items.has_room(old_head.account, more_tokens):
-            raise _no_room()
+        if more_tokens > 0 and not self.items.has_capacity(old_head.account, more_tokens):
+            raise _no_capacity()
         enforce(update_rules(old, config))
         if config.deliver_subject != old.deliver_subject and consumer.sender.has_client():
             raise JetStreamError(400, 10013, "consumer name already in use")
@@ -580,5 +582,5 @@ class Consumers:
         self.cleaner.search()
 
 
-def _no_room() -> JetStreamError:
+def _no_capacity() -> JetStreamError:
     return JetStreamError(400, 10026, "maximum consumers limit reached")

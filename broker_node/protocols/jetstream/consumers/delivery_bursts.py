@@ -16,14 +16,18 @@ if TYPE_CHECKING:
     from broker_node.protocols.jetstream.consumers.consumer import Consumer
 
 
-def deliver_burst(consumer: Consumer, room: int, bytes_max: int, now_s: float) -> tuple[int, int]:
-    """Send up to `room` messages, if the consumer has no special rules for them.
+def deliver_burst(
+    consumer: Consumer, count_max: int, bytes_max: int, now_s: float
+) -> tuple[int, int]:
+    """Send up to `count_max` messages, if the consumer has no special rules for them.
 
     Returns their number and size.
     """
     count = size = 0
-    while count < room and size < bytes_max:
-        block_count, block_size = _deliver_block(consumer, room - count, bytes_max - size, now_s)
+    while count < count_max and size < bytes_max:
+        block_count, block_size = _deliver_block(
+            consumer, count_max - count, bytes_max - size, now_s
+        )
         if not block_count:
             break
         count += block_count
@@ -31,7 +35,9 @@ def deliver_burst(consumer: Consumer, room: int, bytes_max: int, now_s: float) -
     return count, size
 
 
-def _deliver_block(consumer: Consumer, room: int, bytes_max: int, now_s: float) -> tuple[int, int]:
+def _deliver_block(
+    consumer: Consumer, count_max: int, bytes_max: int, now_s: float
+) -> tuple[int, int]:
     """Send the messages of one block of the backlog, and return their number and size."""
     sender = consumer.sender
     unacked = consumer.unacked
@@ -42,14 +48,14 @@ def _deliver_block(consumer: Consumer, room: int, bytes_max: int, now_s: float) 
     if has_redeliveries or consumer.config.headers_only:
         return 0, 0
     to, wanted = sender.only_request(now_s)
-    room = min(room, wanted)
-    if room < 2:
+    count_max = min(count_max, wanted)
+    if count_max < 2:
         return 0, 0
     receive = consumer.stream.host.outlet.only_receiver(to, consumer.ack_start)
     if receive is None or backlog.first() <= unacked.after:
         return 0, 0
 
-    seqs = backlog.lowest(room)
+    seqs = backlog.lowest(count_max)
     messages = consumer.stream.read_many(seqs, bytes_max)
     if not messages:
         return 0, 0

@@ -44,7 +44,7 @@ _RANKED_MAX: Final = 512
 _STEP_REQUESTS: Final = internal_bound("jetstream.pull.step_requests", 128)
 _REQUEST_ROWS: Final = 5  # The `Work` of ending one request.
 _LOOK_AGAIN_S: Final = 0.1  # The delay if none of the first _RANKED_MAX requests takes a message.
-_NO_ROOM: Final = "409 Exceeded MaxWaiting"
+_NO_CAPACITY: Final = "409 Exceeded MaxWaiting"
 _HEARTBEAT_S_MIN: Final = 0.01  # One request must not keep the broker busy.
 # In a cluster, a request waits this long for its client to subscribe again at another broker.
 _ABSENT_S: Final = 10.0
@@ -237,10 +237,10 @@ class PullSender:
         if refusal:
             self._send_status(to, status(refusal))
             return
-        if not self._make_room(account):
+        if not self._make_space(account):
             # A client with heartbeats would repeat its request at once.
             if not body.idle_heartbeat:
-                self._send_status(to, status(_NO_ROOM))
+                self._send_status(to, status(_NO_CAPACITY))
             return
 
         request = self._new_request(to, body, claim, account, now_s)
@@ -332,10 +332,10 @@ class PullSender:
             return "408 Requests Pending"
         return ""
 
-    def _make_room(self, account: str) -> bool:
+    def _make_space(self, account: str) -> bool:
         """Return whether a request of this account gets a place. Others may be ended for it."""
         consumer = self._consumer
-        if self._requests and not consumer.owner.items.has_room(account):
+        if self._requests and not consumer.owner.items.has_capacity(account):
             return False
         broker_limit = _RANKED_MAX if consumer.config.priority_groups else CONSUMER_WAITING_MAX
         limit = min(consumer.config.max_waiting, broker_limit)
@@ -369,7 +369,7 @@ class PullSender:
             candidates = [each for each in self._requests if each.account == busiest_account]
         if not candidates:
             return False
-        self._end(candidates[-1], status(_NO_ROOM))
+        self._end(candidates[-1], status(_NO_CAPACITY))
         return True
 
     def has_client(self) -> bool:
@@ -431,8 +431,12 @@ class PullSender:
         to = request.to
         self._end(request)
         absent_max = min(consumer.config.max_waiting, _RANKED_MAX)
-        has_room = to not in self._absent and len(self._absent) < absent_max
-        if consumer.partition.shard is not None and has_room and not self._outlet.has_interest(to):
+        has_capacity = to not in self._absent and len(self._absent) < absent_max
+        if (
+            consumer.partition.shard is not None
+            and has_capacity
+            and not self._outlet.has_interest(to)
+        ):
             self._absent[to] = request
             request.on_interest = partial(self._resume, request)
             self._outlet.watch(to, request.on_interest)
@@ -443,7 +447,7 @@ class PullSender:
         """Open a request again if its client has returned."""
         if self._outlet.has_interest(request.to):
             self._end_absence(request)
-            if self._make_room(request.account):
+            if self._make_space(request.account):
                 self._open(request)
                 self._set_timer(request)
                 self._consumer.wake()

@@ -62,7 +62,7 @@ class ArchiveTransfer(ABC):
         """Set the amount of memory that this snapshot or restore holds. Raises 10167."""
         shares = self.stream.host.batch_bytes
         more = _BASE_BYTES + size_bytes - self._held_bytes
-        if more > 0 and not shares.has_room(self.account, more):
+        if more > 0 and not shares.has_capacity(self.account, more):
             raise JetStreamError(
                 429,
                 10167,

@@ -44,7 +44,7 @@ from broker_node.protocols.jetstream.streams.config import (
 )
 from broker_node.protocols.jetstream.streams.copies import stage_position
 from broker_node.protocols.jetstream.streams.errors import converted
-from broker_node.protocols.jetstream.streams.storing import check_message, check_room, stage_id
+from broker_node.protocols.jetstream.streams.storing import check_capacity, check_message, stage_id
 from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.stream_headers import (
     is_marker,
@@ -276,7 +276,7 @@ class Restore(ArchiveTransfer):
         message = stream.record_of(subject, new, 0)._replace(
             create_ms=self._time_of(saved.create_ms), expires_ms=expires_ms
         )
-        check_room(stream, message, b"")
+        check_capacity(stream, message, b"")
         options = options_in(new.header)
         mailbox.last_id = saved.seq - 1  # `add` assigns the next sequence.
         stream.writer.add(message)
@@ -322,7 +322,7 @@ class Restore(ArchiveTransfer):
             unacked = Unacked(saved.after)
             yield from self._read_unacked(saved, unacked)
             yield from stream.consumers.check(config)
-            if not stream.host.consumer_items.has_room(self.account, len(unacked)):
+            if not stream.host.consumer_items.has_capacity(self.account, len(unacked)):
                 raise error("LIMIT_EXCEEDED", reason="messages that consumers have delivered")
             consumer = stream.consumers.create(
                 config, self.account, self.author, ignore_result, b""

@@ -112,7 +112,7 @@ class Snapshot(ArchiveTransfer):
             max(asked.chunk_size, _CHUNK_BYTES_MIN), stream.partition.settings.max_payload
         )
         window_bytes = min(asked.window_size, STREAM_SNAPSHOT_WINDOW_BYTES_MAX)
-        self._room = max(window_bytes // self._chunk_bytes, 1)  # for more unconfirmed chunks
+        self._capacity = max(window_bytes // self._chunk_bytes, 1)  # for more unconfirmed chunks
         self._patient_until_s = self.active_s + _SUBSCRIBE_S
         self._unsent = bytearray(BEGINNING)
         self._parts = self._read()
@@ -126,7 +126,7 @@ class Snapshot(ArchiveTransfer):
         self._wake()
 
     def on_confirmed(self) -> None:
-        self._room += 1
+        self._capacity += 1
         self._wake()
 
     def on_ended(self, failure: Mq9Error | None) -> dict[str, object]:
@@ -155,7 +155,7 @@ class Snapshot(ArchiveTransfer):
         )
         if self.is_ended or not is_awaited:
             return
-        if self._room and self._outlet.is_ready(self._to):
+        if self._capacity and self._outlet.is_ready(self._to):
             self.active_s = self.clock.monotonic_s()
             self._wake()
             try:
@@ -184,7 +184,7 @@ class Snapshot(ArchiveTransfer):
         if not self._outlet.send(self._to, self._to, self._reply, b"", chunk):
             raise JetStreamError(408, 10064, "No Interest")
         del unsent[: self._chunk_bytes]
-        self._room -= 1
+        self._capacity -= 1
 
     # --- Records ----------------------------------------------------------------------------------
 

@@ -101,7 +101,7 @@ class BurstWriter:
         changes = self._changes
         limit = config.max_msgs_per_subject
         staged = writer.added
-        room_bytes = STREAM_STEP_BYTES  # for replaced messages, which the writer keeps in memory
+        bytes_left = STREAM_STEP_BYTES  # for replaced messages, which the writer keeps in memory
         for seq, message in enumerate(messages, self.first + len(self._added)):
             changing = changes[message.reply]
             old_seq = 0
@@ -117,7 +117,7 @@ class BurstWriter:
                     return
                 # A message with a time to live also has an EXPIRY row.
                 needs_more_removals = old.expires_ms or changing.total > limit
-                if needs_more_removals or room_bytes <= 0:
+                if needs_more_removals or bytes_left <= 0:
                     return
             if admit is not None and not admit(message, seq, changing.last):
                 return
@@ -126,7 +126,7 @@ class BurstWriter:
                     writer.subjects += 1
                 changing.total += 1
             else:
-                room_bytes -= len(old.payload)
+                bytes_left -= len(old.payload)
                 changing.added.pop(old_seq, None)
                 changing.removed.add(old_seq)
                 changing.steps += 1

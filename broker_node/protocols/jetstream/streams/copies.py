@@ -58,7 +58,7 @@ def check_places(partition: Partition, account: str, more: int) -> None:
 
     Each causes work like a consumer, and counts as one.
     """
-    if more > 0 and not partition.parts[StreamHost].consumer_places.has_room(account, more):
+    if more > 0 and not partition.parts[StreamHost].consumer_places.has_capacity(account, more):
         raise JetStreamError(
             400,
             10026,
@@ -300,8 +300,8 @@ class Copier:
         """Queue a reply for its turn, or drop it if the account's waiting steps hold too much."""
         steps = self._stream.host.steps
         account = self._stream.account
-        size_bytes = min(len(body), STREAM_COPY_BYTES)  # the largest message must find room too
-        if steps.held_bytes.has_room(account, size_bytes):
+        size_bytes = min(len(body), STREAM_COPY_BYTES)  # the largest message must fit too
+        if steps.held_bytes.has_capacity(account, size_bytes):
             steps.run(account, partial(self._take, read, failure, body), size_bytes)
         else:
             self._retry(error("LIMIT_EXCEEDED", reason="messages that wait to be copied"))
@@ -336,8 +336,8 @@ class Copier:
     def _store(self, part: Part) -> Job:
         """Store the messages of one reply of the origin, as a job.
 
-        Each commit has the position of its last message. A message for which the stream has no room
-        ends the job.
+        Each commit has the position of its last message. A message for which the stream has no
+        capacity ends the job.
         """
         now_s = self._stream.partition.clock.monotonic_s
         end_s = now_s() + SCANS_S

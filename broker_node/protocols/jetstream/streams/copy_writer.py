@@ -20,7 +20,7 @@ from broker_node.core import STREAM_PREFIX, GuardTicket, NewMessage, Offer, Orig
 from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS, Source
 from broker_node.protocols.jetstream.streams.copy_reads import Original
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
-from broker_node.protocols.jetstream.streams.storing import ID_START, check_room
+from broker_node.protocols.jetstream.streams.storing import ID_START, check_capacity
 from broker_node.protocols.jetstream.streams.stream_headers import (
     options_in,
     ttl_in,
@@ -70,7 +70,7 @@ class CopyWriter:
         """Stage the copy of a message, and return the job that removes what it replaces.
 
         A message is left out if the stream has it already, if its new subject is too long, or if
-        `_copy_of` drops it. Raises an Mq9Error if the stream has no room.
+        `_copy_of` drops it. Raises an Mq9Error if the stream has no capacity.
         """
         stream = self._stream
         config = self._stream.config
@@ -98,7 +98,7 @@ class CopyWriter:
         rollup = options.get(b"Nats-Rollup", b"").lower() if config.allow_rollup_hdrs else b""
         if rollup not in (b"sub", b"all"):
             rollup = b""
-        check_room(stream, message, rollup)
+        check_capacity(stream, message, rollup)
         previous = writer.head(subject)[0]
         if is_mirror:
             mailbox.last_id = original.seq - 1  # `add` assigns the next sequence.

@@ -253,7 +253,7 @@ class Directory:
             for slot, each in self.slots.items()
             if each.claimed_bytes and slot not in self.served
         ]
-        return not self.sizes.has_room(account, sum(each.get(account, 0) for each in elsewhere))
+        return not self.sizes.has_capacity(account, sum(each.get(account, 0) for each in elsewhere))
 
 
 def _size_of(name: str, subjects: Subjects) -> int:
@@ -391,7 +391,7 @@ class SlotDirectory:
         own = self._own
         wanted = tuple(subjects)
         size_bytes = _size_of(name, wanted) if self._has_new((name, wanted)) else 0
-        # Only one claim can take the room of the present subjects.
+        # Only one claim can take the place of the present subjects.
         if name in own.streams and name not in dict(own.claims):
             size_bytes = max(size_bytes - _size_of(name, own.streams[name]), 0)
         self._claim(_Reservation((name, wanted), account, size_bytes, done), _ROUNDS_MAX)
@@ -410,7 +410,7 @@ class SlotDirectory:
         if self._is_closed:
             done(_moved())
             return
-        if size_bytes and not self._directory.sizes.has_room(account, size_bytes):
+        if size_bytes and not self._directory.sizes.has_capacity(account, size_bytes):
             done(_full())
             return
         self._own.claims.append(claim)

@@ -20,9 +20,9 @@ from broker_node.protocols.jetstream.streams.storing import (
     ID_START,
     Options,
     Stored,
+    check_capacity,
     check_message,
     check_options,
-    check_room,
     store,
 )
 from broker_node.protocols.jetstream.streams.stream_headers import is_wide_rollup
@@ -90,7 +90,7 @@ def check_draft(
         if new.author is not None and is_wide_rollup(subject, options):
             _check_purge(stream, new.author)
     message = stream.record_of(subject, new, ttl_s)
-    check_room(stream, message, options.get(b"Nats-Rollup", b""))
+    check_capacity(stream, message, options.get(b"Nats-Rollup", b""))
     return Draft(message, options, new.author, total, due_ms)
 
 

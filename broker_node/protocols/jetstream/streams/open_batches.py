@@ -86,7 +86,7 @@ class OpenBatches:
     def grow(self, batch: Batch, size_bytes: int) -> bool:
         """Count more memory for a batch. False if its account has none left."""
         shares = self._partition.parts[StreamHost].batch_bytes
-        if not shares.has_room(batch.account, size_bytes):
+        if not shares.has_capacity(batch.account, size_bytes):
             return False
         shares.add(batch.account, size_bytes)
         batch.size_bytes += size_bytes

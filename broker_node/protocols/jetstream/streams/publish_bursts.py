@@ -57,7 +57,7 @@ def store(stream: Stream, burst: list[Publish], done: Stored) -> int:
     is_over = _exceeds_limits(stream, len(burst), size)
     if is_over and _depends_on_order(stream, joined):
         return 0
-    if not _has_room(stream, burst, size):
+    if not _has_capacity(stream, burst, size):
         return 0
     create_ms = max(stream.partition.clock.wall_ms(), stream.mailbox.last_ms)
     change = BurstWriter(stream)
@@ -83,7 +83,7 @@ def store(stream: Stream, burst: list[Publish], done: Stored) -> int:
 def store_one(stream: Stream, publication: Publish, done: storing.Stored) -> bool:
     """Stage one message without the lists of `store`, and return whether it was taken.
 
-    Raises an Mq9Error if the stream has no room for it.
+    Raises an Mq9Error if the stream has no capacity for it.
     """
     config = stream.config
     header = publication.header
@@ -102,7 +102,7 @@ def store_one(stream: Stream, publication: Publish, done: storing.Stored) -> boo
         options[_ID] = msg_id
     create_ms = max(stream.partition.clock.wall_ms(), stream.mailbox.last_ms)
     [message] = stream_messages([publication], create_ms)
-    storing.check_room(stream, message, b"")
+    storing.check_capacity(stream, message, b"")
     storing.store(stream, message, options, done)
     return True
 
@@ -146,14 +146,14 @@ def _depends_on_order(stream: Stream, headers: bytes) -> bool:
     )
 
 
-def _has_room(stream: Stream, burst: list[Publish], size: int) -> bool:
+def _has_capacity(stream: Stream, burst: list[Publish], size: int) -> bool:
     """Whether the disk, the quota and the size limits of the stream permit the whole burst."""
     config = stream.config
     backend = stream.mailbox.backend
     account = stream.mailbox.definition.account
     if not backend.is_writable or account in stream.partition.mailboxes.full_accounts:
         return False
-    if not backend.has_room(account, size):
+    if not backend.has_capacity(account, size):
         return False
     if config.max_msg_size > 0 and any(
         len(each.header) + len(each.payload) > config.max_msg_size for each in burst

@@ -100,13 +100,13 @@ class RetainedSpace:
         for account, size in list(self._in_quotas.items()):
             self._count_in_quota(account, -size)
 
-    def check(self, message: StoredMessage, room_bytes: float) -> None:
-        """Raise LIMIT_EXCEEDED if the account of a message has no room for it.
+    def check(self, message: StoredMessage, bytes_left: float) -> None:
+        """Raise LIMIT_EXCEEDED if the account of a message has no capacity for it.
 
-        `room_bytes` is what its quota has left. It can always replace a larger message of its own.
+        `bytes_left` is what its quota has left. It can always replace a larger message of its own.
         """
         account, size = _usage(message)
-        if self._has_room(account, size, room_bytes):
+        if self._has_capacity(account, size, bytes_left):
             return
         writer = self._stream.writer
         seq = writer.head(message.reply)[0]
@@ -114,7 +114,9 @@ class RetainedSpace:
         if replaced is not None:
             owner, freed = _usage(replaced.message)
             growth = size - freed
-            if owner == account and (growth <= 0 or self._has_room(account, growth, room_bytes)):
+            if owner == account and (
+                growth <= 0 or self._has_capacity(account, growth, bytes_left)
+            ):
                 return
         user = account or "the operator"
         used = self._bytes.of(account)
@@ -122,5 +124,5 @@ class RetainedSpace:
             "LIMIT_EXCEEDED", reason=f"the retained messages of {user} need {used} bytes already"
         )
 
-    def _has_room(self, account: str, size: int, room_bytes: float) -> bool:
-        return self._bytes.has_room(account, size) and size <= room_bytes
+    def _has_capacity(self, account: str, size: int, bytes_left: float) -> bool:
+        return self._bytes.has_capacity(account, size) and size <= bytes_left

@@ -41,9 +41,9 @@ from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.schedule_times import is_single, next_ms
 from broker_node.protocols.jetstream.streams.storing import (
     Options,
+    check_capacity,
     check_message,
     check_options,
-    check_room,
     store,
 )
 from broker_node.protocols.jetstream.streams.stream_headers import options_in, ttl_in
@@ -199,7 +199,7 @@ class Scheduler:
         )
         replaced = self._schedules.get(self._seq_of(subject))
         if replaced is None or self._account_of(replaced.author) != self._account_of(author):
-            self.check_room(author, 1)
+            self.check_capacity(author, 1)
         return due_ms
 
     def _check_cancel(self, subject: bytes, options: Options, author: Author | None) -> None:
@@ -250,10 +250,10 @@ class Scheduler:
     def _account_of(self, author: Author | None) -> str:
         return self._stream.account if author is None else author.name
 
-    def check_room(self, author: Author | None, count: int) -> None:
+    def check_capacity(self, author: Author | None, count: int) -> None:
         """Raise LIMIT_EXCEEDED unless the user can have so many more schedules."""
         places = self._stream.host.schedule_places
-        if count and not places.has_room(self._account_of(author), count):
+        if count and not places.has_capacity(self._account_of(author), count):
             raise error("LIMIT_EXCEEDED", reason="schedules in the streams of this broker")
 
     def on_staged(self, seq: int, options: Options, due_ms: int, author: Author | None) -> None:
@@ -290,7 +290,7 @@ class Scheduler:
         is_rollup_valid = options.get(b"Nats-Schedule-Rollup", b"sub") == b"sub"
         if not (has_subjects and is_rollup_valid and b"Nats-Schedule" in options):
             raise JetStreamError(400, 10190, "message schedules target is invalid")
-        self.check_room(author, 1)
+        self.check_capacity(author, 1)
         self._set(seq, _Schedule(due_ms, author))
 
     def _is_schedule(self, seq: int) -> bool:
@@ -555,7 +555,7 @@ class Scheduler:
         check_message(stream, target, header, payload, orders)
         ttl_s = check_options(stream, target, orders)
         message = stream.record_of(target, msgspec.structs.replace(new, header=header), ttl_s)
-        check_room(stream, message, orders.get(b"Nats-Rollup", b""))
+        check_capacity(stream, message, orders.get(b"Nats-Rollup", b""))
         return message, orders
 
 

@@ -1,8 +1,8 @@
 """Checks the conditions and the limits for a new message of a stream, and stages it.
 
-A publication passes `check_message`, `check_options` and `check_room`, and then `store`. All checks
-come before the first change, and refer to the staged state. So of two conditional updates of one
-key, the second one fails, also if both are in one commit.
+A publication passes `check_message`, `check_options` and `check_capacity`, and then `store`. All
+checks come before the first change, and refer to the staged state. So of two conditional updates of
+one key, the second one fails, also if both are in one commit.
 
 A message can *replace* others: the oldest of its subject beyond `max_msgs_per_subject`, or with the
 header `Nats-Rollup`, all earlier ones of its subject (`sub`) or of the stream (`all`).
@@ -115,7 +115,7 @@ def _check_sequence(expected: bytes, last: int) -> None:
         raise JetStreamError(400, 10071, f"wrong last sequence: {last}")
 
 
-def check_room(stream: Stream, message: StoredMessage, rollup: bytes) -> None:
+def check_capacity(stream: Stream, message: StoredMessage, rollup: bytes) -> None:
     """Raise an error if the limits of the stream, a quota or the disk do not permit the message."""
     config = stream.config
     writer = stream.writer
@@ -140,7 +140,7 @@ def check_room(stream: Stream, message: StoredMessage, rollup: bytes) -> None:
     full = stream.partition.mailboxes.full_accounts
     if not backend.is_writable:
         raise backend.refuse()
-    is_full = account in full or not backend.has_room(account, size)
+    is_full = account in full or not backend.has_capacity(account, size)
     # A full account can still store a message that replaces at least as many bytes.
     if is_full and _replaced_bytes(stream, message.reply, rollup, size) < size:
         reason = (

@@ -126,7 +126,7 @@ class Trimmer:
     # --- Limits -----------------------------------------------------------------------------------
 
     def excess(self, messages: int = 0, size: int = 0) -> Iterator[Entry]:
-        """Yield the first message, while the stream has no room for more `messages` and bytes.
+        """Yield the first message, while the stream has no capacity for more `messages` and bytes.
 
         The caller must remove each message before it takes the next one.
         """
@@ -202,23 +202,23 @@ class Trimmer:
         """
         writer = self._writer
         before = self._writer.mailbox.messages
-        room = STREAM_REMOVED_ROWS
-        states = writer.states_of(subjects[-room:])
+        rows_left = STREAM_REMOVED_ROWS
+        states = writer.states_of(subjects[-rows_left:])
         seqs: list[int] = []
         finished: list[bytes] = []
-        while room and subjects and (state := states.get(subjects[-1])) is not None:
+        while rows_left and subjects and (state := states.get(subjects[-1])) is not None:
             excess = max(state.total - kept, 0)
             if state.total <= 1:  # The head names the only message, so no read is needed.
                 found = [state.last] * excess
             else:
-                limit = min(excess, room)
+                limit = min(excess, rows_left)
                 found = writer.oldest_seqs(subjects[-1], limit)
             count = bisect_right(found, until)
             seqs += found[:count]
-            is_finished = excess <= room or count < room
+            is_finished = excess <= rows_left or count < rows_left
             if is_finished:
                 finished.append(subjects.pop())
-            room -= count
+            rows_left -= count
         messages = dict(zip(seqs, self._stream.read_many(seqs, STREAM_STEP_BYTES), strict=False))
         writer.remove_all(messages)
         # `read_many` ends early at large, new or corrupt messages.

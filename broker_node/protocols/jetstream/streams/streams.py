@@ -53,7 +53,7 @@ from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.subjects import Filter
 from mq9.access.principal import Author, Principal
 from mq9.access.tenants import stream_prefixes
-from mq9.common.base.shares import has_room
+from mq9.common.base.shares import has_capacity
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.features import MEMORY_SIZES
 from mq9.common.config.limits import SLOTS, STREAMS_MAX
@@ -317,7 +317,7 @@ class Streams(PartitionPart):
                 400, 10058, "stream name already in use with a different configuration"
             )
         accounts = self._accounts[self._slot_of(config.name)]
-        if not has_room(account.name, STREAMS_MAX, len(accounts), accounts.values()):
+        if not has_capacity(account.name, STREAMS_MAX, len(accounts), accounts.values()):
             raise JetStreamError(400, 10027, "maximum number of streams reached")
         check_places(partition, account.name, len(config.origins))
         # Only the durable store is replicated, so it has every stream that asks for replicas.

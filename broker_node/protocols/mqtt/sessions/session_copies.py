@@ -94,22 +94,22 @@ def _take_batch(lane: _Lane) -> tuple[list[Copy], list[_Part]]:
     """
     numbered: list[tuple[int, Copy]] = []
     finished: list[_Part] = []
-    room = _BATCH_COPIES
-    room_bytes = _BATCH_BYTES
-    while lane and room > 0 and room_bytes > 0:
+    copies_left = _BATCH_COPIES
+    bytes_left = _BATCH_BYTES
+    while lane and copies_left > 0 and bytes_left > 0:
         account = next(iter(lane))
         parts = lane.pop(account)
         part = parts[0]
         copy = part.fanout.copies[part.next_copy]
         size_bytes = _size_of(copy)
         queues_left = len(part.queues) - part.next_queue
-        count = min(queues_left, room, room_bytes // size_bytes + 1)
+        count = min(queues_left, copies_left, bytes_left // size_bytes + 1)
         queues = part.queues[part.next_queue : part.next_queue + count]
         if queues:
             addressed = replace(copy, queues=queues, pattern=part.pattern)
             numbered.append((part.fanout.number, addressed))
-        room -= count + _MESSAGE_COPIES
-        room_bytes -= size_bytes * count
+        copies_left -= count + _MESSAGE_COPIES
+        bytes_left -= size_bytes * count
 
         if count < queues_left:
             part.next_queue += count

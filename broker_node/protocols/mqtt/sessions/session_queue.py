@@ -220,10 +220,10 @@ class Queues:
         return queue
 
     def _is_account_full(self, account: str) -> bool:
-        """Whether an account has no room left, so that its queues must not grow."""
+        """Whether an account has no capacity left, so that its queues must not grow."""
         return (
             account in self._partition.mailboxes.full_accounts
-            or not self._partition.durable.has_room(account, 0)
+            or not self._partition.durable.has_capacity(account, 0)
         )
 
     def _stage(self, copy: Copy, queues: dict[bytes, Mailbox], now_ms: int) -> None:
@@ -339,7 +339,7 @@ class Queues:
                 except StorageError as corruption:
                     self._partition.mailboxes.report_corruption(queue, corruption)
                 except Mq9Error:
-                    continue  # the next leader makes room with its next message
+                    continue  # the next leader makes space with its next message
         done(failure, NO_RESULT)
 
     def remove(self, address: bytes, msg_ids: list[int]) -> None:

@@ -391,7 +391,7 @@ class SlotSessions:
         will_bytes = 0 if will is None else len(msgspec.msgpack.encode(will.packet))
         former_will_bytes = self._sessions[address].head.will_bytes if has_existed else 0
         added_bytes = will_bytes - former_will_bytes
-        if added_bytes > 0 and not self._host.filter_bytes.has_room(account, added_bytes):
+        if added_bytes > 0 and not self._host.filter_bytes.has_capacity(account, added_bytes):
             raise error(
                 "LIMIT_EXCEEDED", reason="the wills and filters of your sessions need too much room"
             )
@@ -460,7 +460,7 @@ class SlotSessions:
                 added_bytes -= _size_of([pattern])
         if added_bytes > 0 and not self._partition.durable.is_writable:
             raise self._partition.durable.refuse()
-        if added_bytes > 0 and not shares.has_room(account, added_bytes):
+        if added_bytes > 0 and not shares.has_capacity(account, added_bytes):
             raise error(
                 "LIMIT_EXCEEDED",
                 reason="the filters of your persistent sessions need too much memory",

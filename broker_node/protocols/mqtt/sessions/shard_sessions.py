@@ -44,11 +44,11 @@ class ShardSessions(PartitionPart):
         """
         self._load(math.inf if self._partition.shard is None else _LOAD_WORK)
 
-    def _load(self, room: float) -> None:
-        """Do about `room` units of the load, and schedule the rest."""
+    def _load(self, budget: float) -> None:
+        """Do about `budget` units of the load, and schedule the rest."""
         for amount in self._loading:
-            room -= amount
-            if room <= 0:
+            budget -= amount
+            if budget <= 0:
                 self._host.turns.run_later("", self._load_later)
                 return
 

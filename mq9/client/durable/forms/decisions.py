@@ -31,7 +31,7 @@ def can_record(run: Run) -> bool:
 
 
 def check_form_name(name: str, call: str) -> None:
-    """Raise INVALID_REQUEST unless the name leaves room for the suffixes of its rows."""
+    """Raise INVALID_REQUEST unless the name leaves space for the suffixes of its rows."""
     check_name(name, call)
     bytes_max = STEP_NAME_BYTES_MAX - len(START)
     if len(name.encode(errors="replace")) > bytes_max:

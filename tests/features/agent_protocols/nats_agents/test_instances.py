@@ -120,7 +120,7 @@ def test_silence_counts_only_when_the_agent_is_free(site: AgentBrokers) -> None:
     assert service.take() == ["next"]
 
 
-def test_cancellation_makes_room_for_the_most_urgent(site: AgentBrokers) -> None:
+def test_cancellation_makes_space_for_the_most_urgent(site: AgentBrokers) -> None:
     service = Service(site)
     tasks = [site.submit() for _ in range(FOREIGN_AGENT_TASKS_MAX + 1)]
     site.boss.send(NAME, b"plain", priority="urgent")

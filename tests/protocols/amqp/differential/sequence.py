@@ -165,7 +165,7 @@ class Sequence:
         return [line.replace(self.prefix, "") for line in self.lines]
 
     def _is_crowded(self) -> bool:
-        """Whether RabbitMQ could drop a returned message, although its consumer then has room for it."""
+        """Whether RabbitMQ could drop a returned message, although its consumer then has capacity for it."""
         held = Counter(
             each[0] for state in self.states.values() for each in (*state.held, *state.settled)
         )

@@ -114,19 +114,19 @@ def test_requests_during_a_round_miss_no_key(js: JsClient, turns: int) -> None:
 
 
 @LARGE
-@pytest.mark.parametrize("room", [SUBJECTS_MAX, 10])
-def test_different_filters_that_all_match(world: StreamBrokers, room: int) -> None:
+@pytest.mark.parametrize("capacity", [SUBJECTS_MAX, 10])
+def test_different_filters_that_all_match(world: StreamBrokers, capacity: int) -> None:
     js = world.js()
     make_stream(js, retention="interest")
     for number, tokens in enumerate(product("a*", repeat=7)):
         create(js, f"c{number}", filter_subject=f"s.{'.'.join(tokens)}.*")
     shares = [each.broker.parts[StreamHost].consumer_items for each in world.brokers]
     for items in shares:
-        items.add("$changes", SUBJECTS_MAX - room)
+        items.add("$changes", SUBJECTS_MAX - capacity)
     with short_turns(js):
         publish(js, subjects("a.a.a.a.a.a.a.{}", 50) + " unwanted")
     for items in shares:
-        items.add("$changes", room - SUBJECTS_MAX)
+        items.add("$changes", capacity - SUBJECTS_MAX)
     assert (
         {each["num_pending"] for each in js.api("CONSUMER.LIST.S")["consumers"]}
         == {stored(js)}

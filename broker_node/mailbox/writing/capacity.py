@@ -1,15 +1,16 @@
-"""Says whether a mailbox has room for a message. Every way of a SEND asks here.
+"""Says whether a mailbox has capacity for a message. Every way of a SEND asks here.
 
     way                         messages                     asks
-    `MessageWriter.send`        one, with any options        `fits`, in `check_room`
-    `AtomicSends.open_task`     one that only opens a task   `fits`, in `check_room`
+    `MessageWriter.send`        one, with any options        `fits`, in `check_capacity`
+    `AtomicSends.open_task`     one that only opens a task   `fits`, in `check_capacity`
     `MessageWriter.send_burst`  many, to one mailbox         `is_open` and `left`, once for all
     `MixedSends`                many, to several mailboxes   `fits`
     `stage_part` in C           the usual ones of these      `accepts_bursts` and `limits_for_c`
 
-The answer is "yes" or "not without a decision", never "no". Only `MessageWriter.check_room` makes
-that decision: it asks the rules of an extension, removes old messages, or raises the error. So each
-faster way stops at the first message without a "yes", and leaves that message to the writer.
+The answer is "yes" or "not without a decision", never "no". Only `MessageWriter.check_capacity`
+makes that decision: it asks the rules of an extension, removes old messages, or raises the error.
+So each faster way stops at the first message without a "yes", and leaves that message to the
+writer.
 
 A task that was accepted must be able to finish, so its work may exceed the limits by an
 *overdraft*. For such work, `MessageWriter.check_overdraft` asks `fits_overdraft` and decides.
@@ -29,7 +30,7 @@ from mq9.common.config.limits import (
 )
 
 
-class RoomLimits:
+class CapacityLimits:
     """Compares mailboxes, accounts and stores with their limits. It changes nothing."""
 
     def __init__(self, host: PartitionHost) -> None:
@@ -60,13 +61,13 @@ class RoomLimits:
         backend, account = mailbox.backend, mailbox.definition.account
         if not backend.is_writable or account in self._full_accounts:
             return False
-        return backend.in_memory is None or backend.has_room(account, size)
+        return backend.in_memory is None or backend.has_capacity(account, size)
 
     def limits_for_c(self) -> tuple[int, int]:
         """Return the limits on messages and bytes from which `stage_part` computes `left` itself.
 
         This saves a call into Python for each message. `stage_part` takes only writable stores on a
-        disk. It knows no accounts, so it gets no room at all while any account is full.
+        disk. It knows no accounts, so it gets no capacity at all while any account is full.
         """
         return (0, 0) if self._full_accounts else (self.messages_max, self.bytes_max)
 
@@ -108,7 +109,7 @@ class RoomLimits:
         if quota is None:
             # An account without a quota is limited by its share, and all bytes above it count.
             quota = Fill(self._accounts.above_share.get(account, 0), 0)
-        if not (_is_within_overdraft(quota, size, share) and backend.has_room(account, size)):
+        if not (_is_within_overdraft(quota, size, share) and backend.has_capacity(account, size)):
             return False
         if backend.is_writable:
             return True

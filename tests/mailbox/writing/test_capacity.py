@@ -1,4 +1,4 @@
-"""Each way of a SEND gets the same answer from room.py."""
+"""Each way of a SEND gets the same answer from capacity.py."""
 
 from __future__ import annotations
 
@@ -45,11 +45,11 @@ class FewMessages:
     def __init__(self, count: Callable[[], int]) -> None:
         self._count = count
 
-    def check_room(self, payload_bytes: int) -> None:
+    def check_capacity(self, payload_bytes: int) -> None:
         if self._count() >= LIMIT:
             raise error("MAILBOX_FULL", name="box", reason="the rule of this test")
 
-    def on_room(self, owner: int, feed: int, room: int) -> None: ...
+    def on_capacity(self, owner: int, feed: int, capacity: int) -> None: ...
 
     def plan(self, wait_ms: int) -> None: ...
 
