@@ -22,7 +22,7 @@ from typing import Final
 
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.lmdb_store import LmdbStore
-from broker_node.storage.records import seal
+from broker_node.storage.records import with_checksum
 
 ROW_BYTES: Final = 20_000
 BATCH_ROWS: Final = 500
@@ -38,7 +38,7 @@ def fill(directory: Path, megabytes: int) -> None:
             batch = Batch()
             for number in range(first, first + BATCH_ROWS):
                 key = number.to_bytes(16)
-                batch.put(Table.STEP, key, seal(key, payload))
+                batch.put(Table.STEP, key, with_checksum(key, payload))
             store.commit(batch)
 
 

@@ -42,9 +42,9 @@ from meta_service.integrity import (
     commits_record,
     corruption_error,
     read_tables,
-    seal,
-    unseal,
+    verified_payload,
     weight,
+    with_checksum,
 )
 from mq9.common.config import limits
 from mq9.common.files.backups import check_no_backup
@@ -184,7 +184,7 @@ class Disk:
         )
 
     def put(self, table: int, key: bytes, value: bytes, version: int = ROW_VERSION) -> None:
-        row = seal(key, value, version)
+        row = with_checksum(key, value, version)
         try:
             old = self.write().replace(key, row, db=self._tables[table])
         except lmdb.Error as failure:
@@ -194,7 +194,7 @@ class Disk:
     def get(self, table: int, key: bytes) -> bytes | None:
         """Return the value of a row, committed or not."""
         row = self.write().get(key, db=self._tables[table])
-        return None if row is None else unseal(key, row)
+        return None if row is None else verified_payload(key, row)
 
     def delete(self, table: int, key: bytes) -> None:
         self.delete_range(table, key, key + b"\0")
@@ -315,7 +315,7 @@ class Snapshot:
             row = self._txn.get(key, db=self._tables[table])
         except lmdb.Error as failure:
             raise _read_failure(failure, TABLE_NAMES[table].decode()) from failure
-        return None if row is None else unseal(key, row)
+        return None if row is None else verified_payload(key, row)
 
     def rows(
         self, table: int, start: bytes = b"", stop: bytes | None = None
@@ -328,7 +328,7 @@ class Snapshot:
                 for key, row in cursor.iternext(keys=True, values=True):
                     if stop is not None and key >= stop:
                         return
-                    yield key, unseal(key, row)
+                    yield key, verified_payload(key, row)
         except lmdb.Error as failure:
             raise _read_failure(failure, TABLE_NAMES[table].decode()) from failure
 
@@ -339,7 +339,7 @@ class Snapshot:
         """
         total = 0
         for key, value in self.rows(table):
-            total += weight(seal(key, value))
+            total += weight(with_checksum(key, value))
             yield key, value
         Digest.from_row(self._txn.get(DIGEST_KEY, b"", db=self._tables[DIGEST_TABLE])).check(
             table, total
@@ -353,7 +353,7 @@ def check_rows(directory: Path) -> int:
     """Check all rows of a copied data file, and return its feature level. Raises DATA_DAMAGED."""
     tables, _ = read_tables(directory / DATA_FILE)
     row = tables[NODE].get(LEVEL_KEY)
-    return int.from_bytes(unseal(LEVEL_KEY, row)) if row else 0
+    return int.from_bytes(verified_payload(LEVEL_KEY, row)) if row else 0
 
 
 def set_aside(directory: Path) -> Path:

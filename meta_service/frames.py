@@ -38,7 +38,7 @@ class FrameError(Exception):
     """The other side sent something that no meta node sends. The connection is closed."""
 
 
-class Seal:
+class FrameAuthenticator:
     """Writes or checks the tags of one connection's frames. Without a secret there are no tags."""
 
     def __init__(self, key: bytes | None) -> None:

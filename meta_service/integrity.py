@@ -29,14 +29,14 @@ from mq9.lmdb_format.pages import BadPage, PageReader
 log = logging.getLogger(__name__)
 
 # The first byte of every row. To change the format of rows, add a version, read old rows in
-# `unseal` for at least one release, and keep a fixture with old rows in tests/meta.
+# `verified_payload` for at least one release, and keep a fixture with old rows in tests/meta.
 ROW_VERSION: Final = 1
 # Rows of this version have the same format, but make releases before 0.6 reject the data
 # (docs/design/deployment.md#data-formats)
 MARK_VERSION: Final = 2
 # The row in the table `node` that has the feature level in one byte, from MARKED_DATA on.
 LEVEL_KEY: Final = b"level"
-_SEAL = struct.Struct(">BI")
+_ROW_PREFIX = struct.Struct(">BI")
 
 TABLE_NAMES: Final = (b"journal", b"node", b"config", b"brokers", b"slots", b"offsets", b"clients")
 DIGEST_TABLE: Final = TABLE_NAMES.index(b"node")
@@ -46,7 +46,7 @@ _DIGEST = struct.Struct(f">Q{len(TABLE_NAMES)}Q")
 _COMMITS = struct.Struct(">Q")
 _SUM_MASK = (1 << 64) - 1
 
-Table = dict[bytes, bytes]  # sealed rows in key order
+Table = dict[bytes, bytes]  # rows with checksums, in key order
 
 
 def corruption_error(reason: str) -> Mq9Error:
@@ -54,15 +54,15 @@ def corruption_error(reason: str) -> Mq9Error:
     return error("DATA_DAMAGED", reason=reason)
 
 
-def seal(key: bytes, value: bytes, version: int = ROW_VERSION) -> bytes:
+def with_checksum(key: bytes, value: bytes, version: int = ROW_VERSION) -> bytes:
     """Return the row for `value`. Its checksum covers the key, so a misplaced row is corruption."""
-    return _SEAL.pack(version, zlib.crc32(value, zlib.crc32(key))) + value
+    return _ROW_PREFIX.pack(version, zlib.crc32(value, zlib.crc32(key))) + value
 
 
-def unseal(key: bytes, row: bytes) -> bytes:
+def verified_payload(key: bytes, row: bytes) -> bytes:
     """Return the value of a row. Raises DATA_DAMAGED, or STORAGE_FAILED for a newer release."""
-    version, checksum = _SEAL.unpack_from(row) if len(row) >= _SEAL.size else (0, 0)
-    value = row[_SEAL.size :]
+    version, checksum = _ROW_PREFIX.unpack_from(row) if len(row) >= _ROW_PREFIX.size else (0, 0)
+    value = row[_ROW_PREFIX.size :]
     if version < ROW_VERSION or checksum != zlib.crc32(value, zlib.crc32(key)):
         raise corruption_error(f"meta row {key.hex()} has a wrong checksum")
     if version > MARK_VERSION:
@@ -76,7 +76,7 @@ def unseal(key: bytes, row: bytes) -> bytes:
 
 def weight(row: bytes | None) -> int:
     """Return what a row adds to the sum of its table: its version and checksum as one number."""
-    return int.from_bytes(row[: _SEAL.size]) if row else 0
+    return int.from_bytes(row[: _ROW_PREFIX.size]) if row else 0
 
 
 @dataclass(slots=True)
@@ -91,11 +91,11 @@ class Digest:
 
     @classmethod
     def from_row(cls, row: bytes) -> Digest:
-        commits, *sums = _DIGEST.unpack(unseal(DIGEST_KEY, row))
+        commits, *sums = _DIGEST.unpack(verified_payload(DIGEST_KEY, row))
         return cls(commits, sums)
 
     def row(self) -> bytes:
-        return seal(
+        return with_checksum(
             DIGEST_KEY, _DIGEST.pack(self.commits, *(each & _SUM_MASK for each in self.sums))
         )
 
@@ -169,7 +169,7 @@ def _check_rows(rows: Iterable[tuple[bytes, bytes]]) -> None:
     newer_keys: list[bytes] = []
     for key, row in rows:
         try:
-            unseal(key, row)
+            verified_payload(key, row)
         except Mq9Error as failure:
             if failure.code == "DATA_DAMAGED":
                 raise
@@ -182,14 +182,14 @@ def _check_rows(rows: Iterable[tuple[bytes, bytes]]) -> None:
 
 def commits_record(commits: int) -> bytes:
     """Return the content of COMMITS_FILE."""
-    return seal(COMMITS_FILE.encode(), _COMMITS.pack(commits))
+    return with_checksum(COMMITS_FILE.encode(), _COMMITS.pack(commits))
 
 
 def check_commits(directory: Path, commits: int) -> None:
     """Raises DATA_DAMAGED if the directory has seen more commits than its data file has."""
     path = directory / COMMITS_FILE
     try:
-        (seen,) = _COMMITS.unpack(unseal(COMMITS_FILE.encode(), path.read_bytes()))
+        (seen,) = _COMMITS.unpack(verified_payload(COMMITS_FILE.encode(), path.read_bytes()))
     except FileNotFoundError:
         return  # a backup, or the directory of an older release
     except (Mq9Error, struct.error):

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from meta_service.integrity import seal, unseal
+from meta_service.integrity import verified_payload, with_checksum
 from meta_service.roster import Roster
 from mq9.common.files.disk import sync_file
 from mq9.errors import Mq9Error
@@ -47,7 +47,7 @@ def read_members_file(directory: Path, name: str = MEMBERS_FILE) -> StoredMember
     """Return the content, which is empty if the file is missing or corrupt. Raises OSError."""
     path = directory / name
     try:
-        content = bytes(unseal(MEMBERS_FILE.encode(), path.read_bytes()))
+        content = bytes(verified_payload(MEMBERS_FILE.encode(), path.read_bytes()))
     except FileNotFoundError:
         return StoredMembers()
     except Mq9Error:
@@ -67,7 +67,7 @@ def read_members(directory: Path) -> MemberLists:
 def encode_members(lists: MemberLists, roster: Roster | None) -> bytes:
     """Return the content of the file."""
     stored = lists if roster is None else _WithRoster(lists, roster)
-    return seal(MEMBERS_FILE.encode(), msgspec.json.encode(stored, order="deterministic"))
+    return with_checksum(MEMBERS_FILE.encode(), msgspec.json.encode(stored, order="deterministic"))
 
 
 def write_members(directory: Path, lists: MemberLists, roster: Roster | None = None) -> None:

@@ -34,9 +34,9 @@ from meta_service.frames import (
     LENGTH,
     NONCE_BYTES,
     VERSION,
+    FrameAuthenticator,
     FrameError,
     Message,
-    Seal,
     decode,
     encode,
     frame_key,
@@ -146,7 +146,7 @@ class Transport:
         self._peers_changed = asyncio.Event()
         self._dialers: dict[str, anyio.CancelScope] = {}
         # The authenticated connections by peer: those for sending, and those for receiving.
-        self._out: dict[str, tuple[asyncio.StreamWriter, Seal]] = {}
+        self._out: dict[str, tuple[asyncio.StreamWriter, FrameAuthenticator]] = {}
         self._in: dict[str, asyncio.StreamWriter] = {}
         self._process = secrets.token_bytes(NONCE_BYTES)
         # The id of the process that last answered at each peer's address; empty if it is older.
@@ -205,11 +205,11 @@ class Transport:
         connection = self._out.get(peer)
         if connection is None:
             return
-        writer, seal = connection
+        writer, authenticator = connection
         if writer.transport.get_write_buffer_size() > limits.META_PEER_PENDING_BYTES_MAX:
             self.dropped += 1
             return
-        writer.write(seal.wrap(encode(message)))
+        writer.write(authenticator.wrap(encode(message)))
 
     def has_capacity(self, peer: str) -> bool:
         """Whether a peer is connected, and its send buffer is less than half full."""
@@ -282,9 +282,9 @@ class Transport:
         try:
             _set_socket_options(writer)
             with anyio.fail_after(limits.META_HELLO_TIMEOUT_S):
-                seal = await self._authenticate(peer, reader, writer)
+                authenticator = await self._authenticate(peer, reader, writer)
             self._book.on_worked(route)
-            self._out[peer] = (writer, seal)
+            self._out[peer] = (writer, authenticator)
             log.info("connected to %s", peer)
             self._rejections.forget(peer)
             self._events.on_connected(peer)
@@ -302,8 +302,8 @@ class Transport:
         writer: asyncio.StreamWriter,
         *,
         is_notice: bool = False,
-    ) -> Seal:
-        """Answer the peer's Challenge with a Hello, check its Welcome, and return the seal."""
+    ) -> FrameAuthenticator:
+        """Answer the peer's Challenge with a Hello, and check its Welcome."""
         identity, info = self._identity, self._events.node_info()
         challenge = pb.Challenge.FromString(await _read_hello(reader))
         if challenge.version != VERSION:
@@ -343,7 +343,7 @@ class Transport:
             welcome.mac, welcome_mac(identity.secret, challenge.nonce, hello)
         ):
             raise FrameError(f"the server at the address of {peer} does not know the secret")
-        return Seal(frame_key(identity.secret, challenge.nonce, hello))
+        return FrameAuthenticator(frame_key(identity.secret, challenge.nonce, hello))
 
     # --- Connections that this node accepts -------------------------------------------------------
 
@@ -352,11 +352,13 @@ class Transport:
         peer = ""
         try:
             _set_socket_options(writer)
-            peer, seal = await self._greet(reader, writer)
+            peer, authenticator = await self._greet(reader, writer)
             # frames of an old connection must not arrive after those of a new one
             while self._in.get(peer) is writer:
                 length = frame_length(await reader.readexactly(LENGTH.size))
-                self._events.on_message(peer, decode(seal.unwrap(await reader.readexactly(length))))
+                self._events.on_message(
+                    peer, decode(authenticator.unwrap(await reader.readexactly(length)))
+                )
         except (OSError, TimeoutError, asyncio.IncompleteReadError):
             pass  # the connection has ended; the peer connects again
         except asyncio.CancelledError:
@@ -375,8 +377,8 @@ class Transport:
 
     async def _greet(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> tuple[str, Seal]:
-        """Send a Challenge, check the Hello, and send a Welcome. Return the peer and its seal."""
+    ) -> tuple[str, FrameAuthenticator]:
+        """Send a Challenge, check the Hello, send a Welcome. Return the peer and authenticator."""
         nonce = secrets.token_bytes(NONCE_BYTES)
         with anyio.fail_after(limits.META_HELLO_TIMEOUT_S) as hello_scope:
             if len(self._hellos) >= limits.META_HELLOS_MAX:
@@ -403,7 +405,7 @@ class Transport:
             previous.transport.abort()
         self._in[hello.sender] = writer
         _write_hello(writer, pb.Welcome(version=VERSION, mac=welcome_mac(secret, nonce, hello)))
-        return hello.sender, Seal(frame_key(secret, nonce, hello))
+        return hello.sender, FrameAuthenticator(frame_key(secret, nonce, hello))
 
     def _on_notice(self, hello: pb.Hello, nonce: bytes, writer: asyncio.StreamWriter) -> None:
         """Pass a notice on. One for an earlier owner of this address is no fault to log."""

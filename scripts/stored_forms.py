@@ -31,7 +31,8 @@ FILE: Final = ROOT / "tests" / "tidy" / "stored_forms.txt"
 _TITLE: Final = re.compile(r"^\[release (\S+), level (\d+)\]\n", re.MULTILINE)
 # The source of a module that reads or writes rows. Most modules with msgpack do; the others send it to other brokers.
 _STORES: Final = re.compile(
-    r"\b(un)?seal\(|\bTable\.[A-Z]|\bmsgpack\b|^from meta_service\.disk ", re.MULTILINE
+    r"\b(with_checksum|verified_payload)\(|\bTable\.[A-Z]|\bmsgpack\b|^from meta_service\.disk ",
+    re.MULTILINE,
 )
 _AS_JSON: Final = {  # records that other modules store as text
     "broker_node.protocols.jetstream.streams.config": "StreamConfig",

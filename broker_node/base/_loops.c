@@ -14,7 +14,7 @@
 #define SIZE_DIGITS_MAX 9
 #define MESSAGE_TABLE 3 /* see Table in broker_node/storage/interface.py */
 #define KEY_BYTES 17    /* of a MESSAGE row: mailbox u64, tier u8, msg_id u64 */
-#define SEAL_BYTES 5    /* see broker_node/storage/records.py */
+#define PREFIX_BYTES 5  /* see broker_node/storage/records.py */
 #define MESSAGE_BYTES 24
 #define MSG_ID_BYTES_MAX 256
 #define TRACE_BYTES 55
@@ -190,8 +190,8 @@ static int read_fields(PyObject *message, PyObject *fields[3]) {
     return 0;
 }
 
-static PyObject *new_sealed(PyObject *key, const char *body, Py_ssize_t size) {
-    PyObject *row = PyBytes_FromStringAndSize(NULL, SEAL_BYTES + size);
+static PyObject *new_record(PyObject *key, const char *body, Py_ssize_t size) {
+    PyObject *row = PyBytes_FromStringAndSize(NULL, PREFIX_BYTES + size);
     if (!row) return NULL;
     uint32_t crc =
         crc32_of(0, (const unsigned char *)PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key));
@@ -213,14 +213,14 @@ static Py_ssize_t put_row(PyObject *rows, PyObject *key, PyObject *value) {
     return size;
 }
 
-/* --- seal ------------------------------------------------------------------------------------- */
+/* --- with_checksum ---------------------------------------------------------------------------- */
 
-static PyObject *seal(PyObject *module, PyObject *const *arguments, Py_ssize_t count) {
+static PyObject *with_checksum(PyObject *module, PyObject *const *arguments, Py_ssize_t count) {
     Py_buffer body;
     if (count != 2 || !PyBytes_Check(arguments[0]))
-        return PyErr_Format(PyExc_TypeError, "seal needs a key and a payload");
+        return PyErr_Format(PyExc_TypeError, "with_checksum needs a key and a payload");
     if (PyObject_GetBuffer(arguments[1], &body, PyBUF_SIMPLE)) return NULL;
-    PyObject *row = new_sealed(arguments[0], body.buf, body.len);
+    PyObject *row = new_record(arguments[0], body.buf, body.len);
     PyBuffer_Release(&body);
     return row;
 }
@@ -408,7 +408,7 @@ static PyObject *count_plain(PyObject *module, PyObject *arguments) {
         if (!count) first = id;
         if (id.size != first.size || (id.size && memcmp(id.start, first.start, id.size - 1))) break;
         if (id.size) PyBytes_AS_STRING(ends)[count] = id.start[id.size - 1];
-        size += SEAL_BYTES + MESSAGE_BYTES + plain_size + reply_size;
+        size += PREFIX_BYTES + MESSAGE_BYTES + plain_size + reply_size;
     }
     if (_PyBytes_Resize(&ends, first.size ? count : 0)) return NULL;
     return Py_BuildValue("nny#N", count, size, first.start, first.size ? first.size - 1 : 0, ends);
@@ -416,16 +416,16 @@ static PyObject *count_plain(PyObject *module, PyObject *arguments) {
 
 /* --- pack_messages ---------------------------------------------------------------------------- */
 
-/* The sealed record of one message: see pack_plain_message in broker_node/storage/records.py. */
+/* The record of one message: see pack_plain_message in broker_node/storage/records.py. */
 static PyObject *pack_record(Span key, uint64_t create_ms, PyObject *fields[3]) {
     Py_ssize_t reply_size = PyBytes_GET_SIZE(fields[0]), header_size = PyBytes_GET_SIZE(fields[1]);
     Py_ssize_t body_size = MESSAGE_BYTES + header_size + reply_size + PyBytes_GET_SIZE(fields[2]);
     if (reply_size > UINT16_MAX || header_size > UINT16_MAX)
         return PyErr_Format(PyExc_OverflowError, "a header or a subject is longer than %d bytes",
                             UINT16_MAX);
-    PyObject *record = PyBytes_FromStringAndSize(NULL, SEAL_BYTES + body_size);
+    PyObject *record = PyBytes_FromStringAndSize(NULL, PREFIX_BYTES + body_size);
     if (!record) return NULL;
-    char *body = PyBytes_AS_STRING(record) + SEAL_BYTES,
+    char *body = PyBytes_AS_STRING(record) + PREFIX_BYTES,
          *at = put_little_endian(body, create_ms, 8);
     at = put_little_endian(at, 0, 8);
     at = put_little_endian(at, (uint64_t)header_size, 2);
@@ -534,10 +534,10 @@ static Py_ssize_t pack_state(PyObject *rows, PyObject *mailbox) {
     if (read_counters(mailbox, numbers)) return -1;
     PyObject *address = SLOT(mailbox_slots, mailbox, ADDRESS);
     Py_ssize_t body_size = 8 * (TIERS + 4) + PyBytes_GET_SIZE(address);
-    PyObject *row = PyBytes_FromStringAndSize(NULL, SEAL_BYTES + body_size);
+    PyObject *row = PyBytes_FromStringAndSize(NULL, PREFIX_BYTES + body_size);
     if (!row) return -1;
     put_big_endian(key, numbers[ID]);
-    char *body = PyBytes_AS_STRING(row) + SEAL_BYTES,
+    char *body = PyBytes_AS_STRING(row) + PREFIX_BYTES,
          *at = put_little_endian(body, numbers[LAST_ID], 8);
     for (int tier = 0; tier < TIERS; tier++) at = put_little_endian(at, numbers[COUNTS + tier], 8);
     for (int i = SIZE_BYTES; i <= LAST_MS; i++) at = put_little_endian(at, numbers[i], 8);
@@ -547,7 +547,7 @@ static Py_ssize_t pack_state(PyObject *rows, PyObject *mailbox) {
         PyBytes_AS_STRING(row) + 1,
         crc32_of(crc32_of(0, (unsigned char *)key, 8), (unsigned char *)body, body_size), 4);
     return put_row(rows, PyBytes_FromStringAndSize(key, 8), row) < 0 ? -1
-                                                                     : 8 + SEAL_BYTES + body_size;
+                                                                     : 8 + PREFIX_BYTES + body_size;
 }
 
 static PyObject *pack_states(PyObject *module, PyObject *arguments) {
@@ -715,7 +715,7 @@ static int stage_id(Staging *staging, PyObject *mailbox, PyObject *header, uint6
 }
 
 static int stage_message(Staging *staging, PyObject *mailbox, PyObject *fields[3]) {
-    uint64_t numbers[COUNTS + TIERS], size = SEAL_BYTES + MESSAGE_BYTES;
+    uint64_t numbers[COUNTS + TIERS], size = PREFIX_BYTES + MESSAGE_BYTES;
     Part *part = &staging->part;
     if (read_counters(mailbox, numbers)) return -1;
     if (SLOT(mailbox_slots, mailbox, BACKEND) != part->backend) {
@@ -1026,12 +1026,12 @@ static PyObject *new_tuple(PyTypeObject *type, PyObject **fields, Py_ssize_t cou
 
 /* The message in a row. NULL without an exception if the caller must examine it. */
 static PyObject *read_row(PyObject *key, PyObject *row, uint64_t now_ms) {
-    Py_ssize_t body_size = PyBytes_GET_SIZE(row) - SEAL_BYTES;
+    Py_ssize_t body_size = PyBytes_GET_SIZE(row) - PREFIX_BYTES;
     if (PyBytes_GET_SIZE(key) != KEY_BYTES || body_size < MESSAGE_BYTES) return NULL;
     const unsigned char *key_bytes = (unsigned char *)PyBytes_AS_STRING(key),
-                        *seal = (unsigned char *)PyBytes_AS_STRING(row);
-    const unsigned char *body = seal + SEAL_BYTES;
-    if (seal[0] != 1 || get_little_endian(seal + 1, 4) !=
+                        *start = (unsigned char *)PyBytes_AS_STRING(row);
+    const unsigned char *body = start + PREFIX_BYTES;
+    if (start[0] != 1 || get_little_endian(start + 1, 4) !=
                             crc32_of(crc32_of(0, key_bytes, KEY_BYTES), body, body_size))
         return NULL;
     uint64_t expires_ms = get_little_endian(body + 8, 8), msg_id = 0;
@@ -1313,7 +1313,7 @@ static PyObject *new_subject_key(uint64_t mailbox, char kind, PyObject *subject,
 static Py_ssize_t put_stream_message(PyObject *tables[2], uint64_t mailbox, PyObject *number,
                                      PyObject *message, int is_added) {
     int is_valid = Py_TYPE(message) == stored_type;
-    Py_ssize_t size = SEAL_BYTES + MESSAGE_BYTES;
+    Py_ssize_t size = PREFIX_BYTES + MESSAGE_BYTES;
     for (int i = 2; is_valid && i < STORED_FIELDS; i++)
         if ((is_valid = PyBytes_CheckExact(PyTuple_GET_ITEM(message, i))))
             size += PyBytes_GET_SIZE(PyTuple_GET_ITEM(message, i));
@@ -1338,7 +1338,7 @@ static Py_ssize_t put_stream_message(PyObject *tables[2], uint64_t mailbox, PyOb
     if (!index_key) return -1;
     put_big_endian(PyBytes_AS_STRING(index_key) + PyBytes_GET_SIZE(index_key) - 8, seq);
     return put_row(tables[1], index_key,
-                   is_added ? new_sealed(index_key, "", 0) : Py_NewRef(Py_None)) < 0
+                   is_added ? new_record(index_key, "", 0) : Py_NewRef(Py_None)) < 0
                ? -1
                : size;
 }
@@ -1377,7 +1377,7 @@ static PyObject *pack_heads(PyObject *module, PyObject *arguments) {
         if (!key) return NULL;
         total += PyBytes_GET_SIZE(key);
         Py_ssize_t size =
-            put_row(rows, key, numbers[1] ? new_sealed(key, body, PAIR_BYTES) : Py_NewRef(Py_None));
+            put_row(rows, key, numbers[1] ? new_record(key, body, PAIR_BYTES) : Py_NewRef(Py_None));
         if (size < 0) return NULL;
         total += size;
     }
@@ -1504,12 +1504,12 @@ static PyObject *read_heads(PyObject *module, PyObject *arguments) {
         } else if (row == Py_None) {
             head = Py_BuildValue("ii", 0, 0);
         } else {
-            const unsigned char *seal = (unsigned char *)PyBytes_AS_STRING(row),
-                                *body = seal + SEAL_BYTES;
-            if (PyBytes_GET_SIZE(row) != SEAL_BYTES + PAIR_BYTES || seal[0] != 1) break;
+            const unsigned char *start = (unsigned char *)PyBytes_AS_STRING(row),
+                                *body = start + PREFIX_BYTES;
+            if (PyBytes_GET_SIZE(row) != PREFIX_BYTES + PAIR_BYTES || start[0] != 1) break;
             uint32_t crc =
                 crc32_of(0, (const unsigned char *)PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key));
-            if (get_little_endian(seal + 1, 4) != crc32_of(crc, body, PAIR_BYTES)) break;
+            if (get_little_endian(start + 1, 4) != crc32_of(crc, body, PAIR_BYTES)) break;
             head = Py_BuildValue("KK", (unsigned long long)get_big_endian(body),
                                  (unsigned long long)get_big_endian(body + 8));
         }
@@ -1614,7 +1614,7 @@ static PyMethodDef functions[] = {
     {"read_publications", read_publications, METH_VARARGS, NULL},
     {"count_plain", count_plain, METH_VARARGS, NULL},
     {"pack_messages", pack_messages, METH_VARARGS, NULL},
-    {"seal", (PyCFunction)(void (*)(void))seal, METH_FASTCALL, NULL},
+    {"with_checksum", (PyCFunction)(void (*)(void))with_checksum, METH_FASTCALL, NULL},
     {"pack_plain_message", pack_plain_message, METH_VARARGS, NULL},
     {"stage_part", stage_part, METH_VARARGS, NULL},
     {"divide_sends", divide_sends, METH_VARARGS, NULL},

@@ -46,13 +46,13 @@ _SLOT_TABLE, _SLOT_LOG_TABLE = 13, 14  # see `Table` in broker_node/storage/inte
 SEND_REPLY: Final = b'{"error":"","msg_id":%d}'
 _REPLY: Final = b'{"error":""}'
 # The parts of a stored message: see broker_node/storage/records.py.
-SEAL: Final = struct.Struct("<BI")  # version, checksum
+RECORD_PREFIX: Final = struct.Struct("<BI")  # version, checksum
 # last_id, messages of each tier, size, delayed messages, last_ms
 STATE: Final = struct.Struct("<Q4QQQQ")
 # create_ms, expires_ms, lengths of header, key, tags, reply
 MESSAGE: Final = struct.Struct("<QQHHHH")
 # The size of a record without its header, reply subject and payload.
-PLAIN_RECORD_BYTES: Final = SEAL.size + MESSAGE.size
+PLAIN_RECORD_BYTES: Final = RECORD_PREFIX.size + MESSAGE.size
 
 
 def read_publications(
@@ -152,19 +152,19 @@ def count_plain(
     return count, size, start, bytes(ends)
 
 
-def seal(key: bytes, payload: bytes) -> bytes:
+def with_checksum(key: bytes, payload: bytes) -> bytes:
     """Return the value to store under `key`: the payload behind a version and a checksum.
 
     broker_node/storage/records.py describes the format.
     """
-    return SEAL.pack(1, crc32(payload, crc32(key))) + payload
+    return RECORD_PREFIX.pack(1, crc32(payload, crc32(key))) + payload
 
 
 def pack_plain_message(
     key: bytes, create_ms: int, header: bytes, reply: bytes, payload: bytes
 ) -> bytes:
-    """Return the sealed record of a message that has no time to live, key or tags."""
-    return seal(
+    """Return the record of a message that has no time to live, key or tags."""
+    return with_checksum(
         key, MESSAGE.pack(create_ms, 0, len(header), 0, 0, len(reply)) + header + reply + payload
     )
 
@@ -268,7 +268,7 @@ def pack_states(rows: dict[bytes, bytes | None], mailboxes: Sequence[MailboxCoun
         numbers = STATE.pack(
             mailbox.last_id, *mailbox.counts, mailbox.size_bytes, mailbox.delayed, mailbox.last_ms
         )
-        rows[key] = row = seal(key, numbers + mailbox.address)
+        rows[key] = row = with_checksum(key, numbers + mailbox.address)
         size += len(key) + len(row)
     return size
 
@@ -414,7 +414,7 @@ def pack_stream_rows(
             rows[key] = pack_plain_message(
                 key, message.create_ms, message.header, message.reply, message.payload
             )
-            index[index_key] = seal(index_key, b"")
+            index[index_key] = with_checksum(index_key, b"")
         else:
             rows[key] = None
             index[index_key] = None
@@ -440,7 +440,7 @@ def pack_heads(
     for subject, head in heads.items():
         key = b"%b\1%b\0" % (mailbox.to_bytes(8), subject)
         body = _PAIR.pack(head.last, head.total)
-        rows[key] = row = seal(key, body) if head.total else None
+        rows[key] = row = with_checksum(key, body) if head.total else None
         size += len(key) + len(row or b"")
     return size
 
@@ -455,8 +455,10 @@ def read_heads(keys: list[bytes], rows: list[bytes | None]) -> list[tuple[int, i
         if row is None:
             heads.append((0, 0))
             continue
-        body = row[SEAL.size :]
-        if len(body) != _PAIR.size or row[: SEAL.size] != SEAL.pack(1, crc32(body, crc32(key))):
+        body = row[RECORD_PREFIX.size :]
+        if len(body) != _PAIR.size or row[: RECORD_PREFIX.size] != RECORD_PREFIX.pack(
+            1, crc32(body, crc32(key))
+        ):
             break
         heads.append(_PAIR.unpack(body))
     return heads
@@ -560,9 +562,9 @@ def read_acks(burst: list[Publish], start: bytes, last: int) -> list[int]:
 
 
 def pack_slot_row(slot: int, last: int, row_end: bytes) -> bytes:
-    """Return a sealed `SlotRow`. `row_end` contains its last two fields, already encoded."""
+    """Return the record of a `SlotRow`. `row_end` has its last two fields, already encoded."""
     # 0x93 begins a msgpack array of three items.
-    return seal(slot.to_bytes(2), b"\x93" + msgpack.encode(last) + row_end)
+    return with_checksum(slot.to_bytes(2), b"\x93" + msgpack.encode(last) + row_end)
 
 
 def stage_entry(
@@ -580,7 +582,7 @@ def stage_entry(
     for table, changes in rows.items():
         tables[table].update(changes)
     key = slot.to_bytes(2) + last.to_bytes(8)
-    tables[_SLOT_LOG_TABLE][key] = row = seal(
+    tables[_SLOT_LOG_TABLE][key] = row = with_checksum(
         key, msgpack.encode((first, {table: [*each] for table, each in rows.items()}))
     )
     tables[_SLOT_TABLE][key[:2]] = pack_slot_row(slot, last, row_end)

@@ -193,10 +193,10 @@ from broker_node.storage.layout import (
 from broker_node.storage.records import (
     MessageHead,
     message_size,
-    seal,
     unpack_head,
     unpack_message,
-    unseal,
+    verified_payload,
+    with_checksum,
 )
 
 __all__ = [  # noqa: RUF022  # by topic
@@ -373,7 +373,7 @@ __all__ = [  # noqa: RUF022  # by topic
     "message_size",
     "pack_u64",
     "read_row",
-    "seal",
+    "with_checksum",
     "shard_range",
     "slot_of",
     "slot_range",
@@ -383,7 +383,7 @@ __all__ = [  # noqa: RUF022  # by topic
     "unpack_head",
     "unpack_message",
     "unpack_u64",
-    "unseal",
+    "verified_payload",
     # Mailboxes at their leader, and their audit log
     "ALL_TIERS",
     "AuditEvent",

@@ -25,7 +25,7 @@ from broker_node.access.control import AccessControl
 from broker_node.mailbox.quota_use import QuotaUse, ResourceUse
 from broker_node.storage.interface import Batch, Store, StoreStat, Table
 from broker_node.storage.layout import account_key, shard_range
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.access.principal import Principal
 from mq9.access.quotas import Terms
 from mq9.common.base.shares import Shares, share_of_one
@@ -164,7 +164,7 @@ class ShardAccounts:
         self._unsaved.clear()
         for key, value in self._store.scan(Table.ACCOUNT, *shard_range(self._shard), 1 << 62):
             try:
-                row = _rows.decode(unseal(key, value))
+                row = _rows.decode(verified_payload(key, value))
             except StorageError as failure:
                 # Corruption is no reason to reject all clients. The account may merely use more.
                 log.warning("damaged record of a quota: %s; run `mq9 verify`", failure.text)
@@ -226,7 +226,7 @@ class ShardAccounts:
             row = self._rows[account]
             key = account_key(*account)
             if row.mailboxes > 0:
-                batch.put(Table.ACCOUNT, key, seal(key, msgspec.msgpack.encode(row)))
+                batch.put(Table.ACCOUNT, key, with_checksum(key, msgspec.msgpack.encode(row)))
                 self._saved_bytes[account] = row.size_bytes
             else:
                 batch.delete(Table.ACCOUNT, key)

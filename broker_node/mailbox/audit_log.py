@@ -43,7 +43,7 @@ from broker_node.storage.layout import (
     slot_of,
     unpack_audit_key,
 )
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.access.principal import NO_ACTOR, Actor
 from mq9.common.base.clock import shown_ms, stored_ms
 from mq9.common.config.features import AUDIT, SHARED_AUDIT
@@ -58,7 +58,7 @@ T = TypeVar("T")
 IdRange = tuple[int, int]  # the first and the last of consecutive message ids
 
 _HEAD: Final = struct.Struct("<QQI")  # see `_Head`
-_SEAL_BYTES: Final = len(seal(b"", b""))
+_PREFIX_BYTES: Final = len(with_checksum(b"", b""))
 _DELETE_BYTES_MAX: Final = 4 * 1024 * 1024  # of the rows that one step reads and deletes
 _ID_END: Final = 1 << 63  # no message has this id, or a higher one
 _SLOT_NUMBER: Final = re.compile(rb"\d{1,5}")
@@ -437,7 +437,7 @@ class SlotAudit:
         self.next_offset = self.staged_offset = _offset_after(row)
         self._oldest = _head(self._scan(0, 1)[0])
         try:
-            unseal(*row)
+            verified_payload(*row)
         except StorageError as failure:
             self._on_corruption(failure)
             # The size in the corrupt head cannot be trusted, so the row before it gives that.
@@ -453,7 +453,7 @@ class SlotAudit:
         self.staged_offset += len(events)
         key = audit_key(self._slot, self.staged_offset - 1)
         head = _HEAD.pack(self._bytes, events[-1].time_ms, len(events))
-        row = key, seal(key, head + msgspec.msgpack.encode(events))
+        row = key, with_checksum(key, head + msgspec.msgpack.encode(events))
         self._bytes += _size(row)
         return row
 
@@ -543,7 +543,7 @@ class SlotAudit:
     def _decode(self, row: Row, offset: int) -> Iterator[AuditRecord]:
         """Yield the events of a row from `offset` on, or none if the row is corrupt."""
         try:
-            events = _decode_events(unseal(*row)[_HEAD.size :])
+            events = _decode_events(verified_payload(*row)[_HEAD.size :])
         except StorageError as failure:
             self._on_corruption(failure)
             return
@@ -556,7 +556,7 @@ class SlotAudit:
 def _head(row: Row) -> _Head:
     """Return the head of a row. The checksum is ignored, because a corrupt row must expire too."""
     value = row[1]
-    return _Head(*_HEAD.unpack_from(value.ljust(_SEAL_BYTES + _HEAD.size, b"\0"), _SEAL_BYTES))
+    return _Head(*_HEAD.unpack_from(value.ljust(_PREFIX_BYTES + _HEAD.size, b"\0"), _PREFIX_BYTES))
 
 
 def time_of_row(row: Row) -> int:
@@ -569,7 +569,7 @@ def copy_row(payload: bytes, slot: int, offset: int, bytes_before: int) -> tuple
     _, time_ms, events = _HEAD.unpack_from(payload)
     key = audit_key(slot, offset + events - 1)
     head = _HEAD.pack(bytes_before, time_ms, events)
-    row = key, seal(key, head + payload[_HEAD.size :])
+    row = key, with_checksum(key, head + payload[_HEAD.size :])
     return row, offset + events
 
 

@@ -24,7 +24,7 @@ from broker_node.registry.agents import order_at
 from broker_node.registry.clients import MailboxOwner
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, StepRow, name_in_pin_key, pin_key, slot_of
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.config.features import REROUTING
 
 if TYPE_CHECKING:
@@ -109,7 +109,7 @@ def _key(mailboxes: Mailboxes, address: bytes) -> bytes:
 
 def _read(mailboxes: Mailboxes, key: bytes) -> FormerSettings | None:
     row = mailboxes.durable.store.get(Table.STEP, key)
-    return None if row is None else _decoder.decode(unseal(key, row))
+    return None if row is None else _decoder.decode(verified_payload(key, row))
 
 
 def _stage(mailboxes: Mailboxes, key: bytes, former: FormerSettings | None) -> None:
@@ -117,6 +117,8 @@ def _stage(mailboxes: Mailboxes, key: bytes, former: FormerSettings | None) -> N
     if former is None:
         backend.commit.batch.delete(Table.STEP, key)
     else:
-        backend.commit.batch.put(Table.STEP, key, seal(key, msgspec.msgpack.encode(former)))
+        backend.commit.batch.put(
+            Table.STEP, key, with_checksum(key, msgspec.msgpack.encode(former))
+        )
         backend.put_expiry(former.check_ms, ExpiryKind.FORMER_SETTINGS, key)
     backend.commit.then(ignore_result)

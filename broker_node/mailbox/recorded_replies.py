@@ -25,7 +25,7 @@ from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import StorageBackend
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, reply_key
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.errors import Mq9Error
 
 _NAME_BYTES: Final = 16
@@ -67,7 +67,7 @@ class RecordedReplies:
             return self._staged[key]
         for backend in (self._mailboxes.durable, self._mailboxes.memory):
             if (row := backend.store.get(Table.STEP, key)) is not None:
-                content = unseal(key, row)
+                content = verified_payload(key, row)
                 nonce, encrypted = content[:_NONCE_BYTES], content[_NONCE_BYTES:]
                 return AESGCM(execution.secret).decrypt(nonce, encrypted, None)
         return None
@@ -83,7 +83,7 @@ class RecordedReplies:
             return
         nonce = secrets.token_bytes(_NONCE_BYTES)
         content = nonce + AESGCM(execution.secret).encrypt(nonce, reply, None)
-        backend.commit.batch.put(Table.STEP, key, seal(key, content))
+        backend.commit.batch.put(Table.STEP, key, with_checksum(key, content))
         until_ms = mailboxes.clock.wall_ms() + backend.writer.dedup_window_ms
         backend.put_expiry(until_ms, ExpiryKind.REPLY, key)
         self._staged[key] = reply

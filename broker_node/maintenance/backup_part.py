@@ -28,7 +28,7 @@ from broker_node.storage.pause import POLL_S, PauseRequest
 from meta_service.admission import MEMBER_KEY
 from meta_service.change import holders
 from meta_service.disk import check_rows
-from meta_service.integrity import unseal
+from meta_service.integrity import verified_payload
 from meta_service.journal import unpack_entry
 from meta_service.members_file import (
     RESTORED_MEMBERS_FILE,
@@ -151,7 +151,7 @@ class LocalPart:
         is_member = node.set_key(MEMBER_KEY)
         if not is_member or not journal.last():
             return []
-        _, index, term = unpack_entry(journal.key(), unseal(*journal.item()))
+        _, index, term = unpack_entry(journal.key(), verified_payload(*journal.item()))
         return [term, index]
 
     def count_brokers(self) -> int:
@@ -165,7 +165,7 @@ class LocalPart:
     def disk_id(self) -> str:
         """Return the id by which the meta service knows the directory of a broker."""
         row = self.data.meta_row(DISK_KEY)
-        return records.unseal(DISK_KEY, row).hex() if row else ""
+        return records.verified_payload(DISK_KEY, row).hex() if row else ""
 
     def find_gap(self, disk_ids: list[str], meta_count: int) -> str:
         """Return what a backup of only these brokers' disks could lack, or an empty text.

@@ -18,7 +18,7 @@ from broker_node.mailbox.model import Definition, GroupRow
 from broker_node.monitor.pages import Page, Query, Server, completed, page_number
 from broker_node.storage.interface import Store, Table
 from broker_node.storage.layout import SEQUENCE_BITS, mailbox_key, mailbox_range, pack_u64
-from broker_node.storage.records import unpack_state, unseal
+from broker_node.storage.records import unpack_state, verified_payload
 from mq9.common.config.limits import GROUPS_PER_MAILBOX_MAX, MONITOR_PAGE_MAX
 from mq9.errors import StorageError
 from mq9.meta.offsets import (
@@ -161,9 +161,10 @@ def read_names(store: Store, mailbox: int, *, is_current: bool) -> MailboxNames 
     rows = store.scan(Table.GROUP, *mailbox_range(mailbox), GROUPS_PER_MAILBOX_MAX)
     return MailboxNames(
         mail_address=address.decode(errors="replace"),
-        public=definition is not None and _definition(unseal(definition_key, definition)).public,
+        public=definition is not None
+        and _definition(verified_payload(definition_key, definition)).public,
         groups={
-            str(_group(unseal(key, row)).group_id): key.removeprefix(state_key).decode()
+            str(_group(verified_payload(key, row)).group_id): key.removeprefix(state_key).decode()
             for key, row in rows
         },
         is_current=is_current,

@@ -25,7 +25,7 @@ from broker_node.storage.layout import (
     slot_range,
     unpack_expiry_key,
 )
-from broker_node.storage.records import moved, seal
+from broker_node.storage.records import moved, with_checksum
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import STREAM_STEP_BYTES
 from mq9.errors import Mq9Error, error
@@ -105,7 +105,7 @@ class DiskMove:
         """Stage the copy, and yield wherever a commit must follow."""
         durable, source, target = self._durable, self._source, self._target
         old_id, new_id = pack_u64(source.id), pack_u64(target.id)
-        durable.commit.batch.put(Table.TRASH, new_id, seal(new_id, b""))
+        durable.commit.batch.put(Table.TRASH, new_id, with_checksum(new_id, b""))
         durable.count_mailbox(target.slot, 0)  # This stores the sequence of the new id.
         for table in _TABLES:
             for rows in self._chunks(table, *mailbox_range(source.id)):

@@ -22,7 +22,7 @@ from zlib import crc32
 
 import msgspec
 
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.errors import error
 
 VERSIONS_KEPT: Final = 8  # previous registrations that a client can select by version
@@ -209,12 +209,12 @@ def is_registration(key: bytes) -> bool:
 
 def pack(key: bytes, record: msgspec.Struct) -> bytes:
     """Return the value of a row, with its checksum."""
-    return seal(key, _encoder.encode(record))
+    return with_checksum(key, _encoder.encode(record))
 
 
 def decode(decoder: msgspec.msgpack.Decoder[Record], key: bytes, value: bytes) -> Record:
     """Return the record in the value of a row. Raises DATA_DAMAGED."""
     try:
-        return decoder.decode(unseal(key, value))
+        return decoder.decode(verified_payload(key, value))
     except msgspec.MsgspecError as failure:
         raise error("DATA_DAMAGED", reason=f"agent record {key.hex()}: {failure}") from failure

@@ -17,7 +17,7 @@ from broker_node.storage.format import Format, check_format, read_format_row
 from broker_node.storage.interface import Batch, Row, Table
 from broker_node.storage.layout import FORMAT_KEY
 from broker_node.storage.lmdb_tables import existing_tables, open_tables, write_rows
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import MAP_BYTES_INITIAL, SLOTS
 from mq9.errors import error
@@ -66,7 +66,7 @@ class FileReader:
     def payload(self, table: Table, key: bytes) -> bytes:
         """What a row contains; empty if there is none. Raises DATA_DAMAGED."""
         value = self.get(table, key)
-        return b"" if value is None else unseal(key, value)
+        return b"" if value is None else verified_payload(key, value)
 
     def rows(self, table: Table, start: bytes = b"", stop: bytes | None = None) -> Iterator[Row]:
         """The rows with start <= key < stop. The file of an earlier release lacks some tables."""
@@ -101,7 +101,7 @@ class FileWriter:
             self.flush()
 
     def put_payload(self, table: Table, key: bytes, payload: bytes) -> None:
-        self.put(table, key, seal(key, payload))
+        self.put(table, key, with_checksum(key, payload))
 
     def delete(self, table: Table, start: bytes, stop: bytes) -> None:
         """Delete the rows with start <= key < stop."""

@@ -19,7 +19,7 @@ from broker_node.storage.format import COMMIT_KEY
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import pack_u64
 from broker_node.storage.lmdb_tables import existing_tables, read_commit_row, write_rows
-from broker_node.storage.records import seal, unpack_state, unseal
+from broker_node.storage.records import unpack_state, verified_payload, with_checksum
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import MAP_BYTES_INITIAL
 from mq9.errors import error
@@ -60,16 +60,16 @@ def _mark(
             has_more = rows.set_range(start)
             while has_more and len(batch) < _STEP_MAILBOXES:
                 key, row = rows.item()
-                definition = _definitions.decode(unseal(key, row))
+                definition = _definitions.decode(verified_payload(key, row))
                 state_key = pack_u64(definition.mailbox)
                 state = txn.get(state_key, db=tables[Table.STATE])
                 last_id = unpack_state(state_key, state).last_id if state else 0
                 restore = Restore(last_id, now_ms, floor if _may_skip_ids(definition) else 0)
                 marked = msgspec.structs.replace(definition, restore=restore)
-                batch.put(Table.MAILBOX, key, seal(key, msgspec.msgpack.encode(marked)))
+                batch.put(Table.MAILBOX, key, with_checksum(key, msgspec.msgpack.encode(marked)))
                 has_more, start = rows.next(), rows.key()
             if is_member := txn.get(CLUSTER_KEY, db=tables[Table.META]) is not None:
-                batch.put(Table.META, MOMENT_KEY, seal(MOMENT_KEY, moment.encode()))
+                batch.put(Table.META, MOMENT_KEY, with_checksum(MOMENT_KEY, moment.encode()))
             write_rows(
                 txn, tables, batch, read_commit_row(txn.get(COMMIT_KEY, db=tables[Table.META]))[1]
             )

@@ -40,7 +40,7 @@ from broker_node.storage.layout import (
     unpack_u64,
 )
 from broker_node.storage.object_rows import ObjectRow, decode_head
-from broker_node.storage.records import moved, seal, unseal
+from broker_node.storage.records import moved, verified_payload, with_checksum
 from broker_node.storage.timekeeper import TIME_KEY
 from mq9.common.config.limits import SLOTS
 from mq9.errors import error
@@ -102,13 +102,13 @@ class _NewKeys:
         self._source = source
         self._ids: dict[int, int] = {}
         for key, value in source.rows(Table.MAILBOX):
-            self.new_id(_definitions.decode(unseal(key, value)).mailbox, key[2:])
+            self.new_id(_definitions.decode(verified_payload(key, value)).mailbox, key[2:])
         # the parts of a file can stay longer than their mailbox, and must be in the slot of their
         # head
         for slot in range(slots):
             for key, value in source.rows(Table.OBJECT, *mailbox_range(slot << SEQUENCE_BITS)):
                 if key[8] == ObjectRow.HEAD:
-                    head = decode_head(unseal(key, value))
+                    head = decode_head(verified_payload(key, value))
                     self.new_id(head.mailbox, head.address)
         self._rules = {
             table: rule for each in extensions for table, rule in each.key_rules(self).items()
@@ -168,24 +168,24 @@ class _NewKeys:
     def value(self, table: Table, row: Row, key: bytes) -> bytes:
         """The value of a row for its new key."""
         if table == Table.IDS:
-            entries = ENTRY.iter_unpack(unseal(*row))
-            return seal(
+            entries = ENTRY.iter_unpack(verified_payload(*row))
+            return with_checksum(
                 key,
                 b"".join(
                     ENTRY.pack(*entry[:3], entry[3] and self.new_id(entry[3])) for entry in entries
                 ),
             )
         if table == Table.MAILBOX:
-            definition = _definitions.decode(unseal(*row))
-            return seal(
+            definition = _definitions.decode(verified_payload(*row))
+            return with_checksum(
                 key,
                 msgspec.msgpack.encode(
                     msgspec.structs.replace(definition, mailbox=self.new_id(definition.mailbox))
                 ),
             )
         if table == Table.OBJECT and key[8] == ObjectRow.HEAD:
-            head = decode_head(unseal(*row))
-            return seal(
+            head = decode_head(verified_payload(*row))
+            return with_checksum(
                 key,
                 msgspec.msgpack.encode(
                     msgspec.structs.replace(head, mailbox=self.new_id(head.mailbox))

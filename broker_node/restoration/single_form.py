@@ -49,7 +49,7 @@ from broker_node.storage.layout import (
     unpack_transfer_key,
     unpack_u64,
 )
-from broker_node.storage.records import moved, unseal
+from broker_node.storage.records import moved, verified_payload
 from broker_node.storage.timekeeper import TIME_KEY
 from mq9.common.config.limits import SLOTS
 
@@ -106,10 +106,10 @@ def _combine_ids(source: FileReader, target: FileWriter, slots: int) -> None:
     """
     for key, value in source.rows(Table.IDS):
         if not is_of_slot(key):
-            _put_ids(target, key, unseal(key, value))
+            _put_ids(target, key, verified_payload(key, value))
     shared = [source.rows(Table.IDS, *mailbox_range(ids_scope(slot))) for slot in range(slots)]
     for start, rows in groupby(merge(*shared, key=_start_of_ids), key=_start_of_ids):
-        found = [entry for row in rows for entry in ENTRY.iter_unpack(unseal(*row))]
+        found = [entry for row in rows for entry in ENTRY.iter_unpack(verified_payload(*row))]
         entries = [entry for entry in found if entry[3]]
         # see `_FULL` in idempotency.py
         full_ms = max((until_ms for _, _, until_ms, mailbox in found if not mailbox), default=0)
@@ -165,7 +165,7 @@ def _combine_audit_logs(source: FileReader, target: FileWriter, slots: int) -> N
     for old in merge(
         *(source.rows(Table.AUDIT, *slot_range(slot)) for slot in range(slots)), key=time_of_row
     ):
-        row, offset = copy_row(unseal(*old), 0, offset, size)
+        row, offset = copy_row(verified_payload(*old), 0, offset, size)
         target.put(Table.AUDIT, *row)
         size += sum(map(len, row))
 
@@ -173,7 +173,7 @@ def _combine_audit_logs(source: FileReader, target: FileWriter, slots: int) -> N
 def _combine_accounts(source: FileReader, target: FileWriter) -> None:
     sums: dict[str, AccountRow] = {}
     for row in source.rows(Table.ACCOUNT):
-        account = _accounts.decode(unseal(*row))
+        account = _accounts.decode(verified_payload(*row))
         sums.setdefault(account.name, AccountRow(account.name, account.groups)).add(
             account.mailboxes, account.size_bytes
         )
@@ -214,4 +214,4 @@ def _undelivered(source: FileReader) -> Iterator[tuple[int, bytes]]:
                 Table.TRANSFER, transfer_key(other, Direction.LAST_IN, slot, 0)
             )
             if not last_in or number > unpack_u64(last_in):
-                yield slot, unseal(key, value)
+                yield slot, verified_payload(key, value)

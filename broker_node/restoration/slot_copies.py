@@ -19,7 +19,7 @@ from broker_node.cluster.membership.slot_rows import ranges_of, rows_of
 from broker_node.cluster.replication.shard_log import SlotRow
 from broker_node.restoration.data_files import FileReader, FileWriter
 from broker_node.storage.interface import Table
-from broker_node.storage.records import unseal
+from broker_node.storage.records import verified_payload
 from broker_node.storage.timekeeper import TIME_KEY
 
 Position = tuple[int, int]  # the epoch and the offset of the last entry
@@ -106,4 +106,4 @@ def _logs(source: FileReader) -> Iterator[tuple[range, SlotRow]]:
                 int.from_bytes(key),
                 int.from_bytes(source.payload(Table.SLOT, key + b"\0")) or 1,
             )
-            yield range(slot, slot + size), _slot_rows.decode(unseal(key, value))
+            yield range(slot, slot + size), _slot_rows.decode(verified_payload(key, value))

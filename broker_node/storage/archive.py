@@ -29,7 +29,7 @@ from broker_node.storage.downloads import Downloads, OnLoaded
 from broker_node.storage.interface import Row, Store, Table
 from broker_node.storage.layout import TIERS, archive_content_key, tier_range, unpack_message_key
 from broker_node.storage.missing_objects import MissingObject, MissingObjects
-from broker_node.storage.records import VERSION, seal, unpack_message, unseal
+from broker_node.storage.records import VERSION, unpack_message, verified_payload, with_checksum
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import ARCHIVE_CACHE_BYTES, ARCHIVE_CONTENT_BYTES_MAX
 from mq9.errors import Mq9Error, NotLoaded, StorageError, UnavailableError, error
@@ -83,7 +83,7 @@ encode_block: Final = msgspec.msgpack.Encoder().encode
 
 def decode_block(key: bytes, row: bytes) -> Block:
     """Return the block in an ARCHIVE row. Raises DATA_DAMAGED."""
-    return _blocks.decode(unseal(key, row))
+    return _blocks.decode(verified_payload(key, row))
 
 
 def ranges_of(ids: Iterable[int]) -> tuple[int, ...]:
@@ -122,14 +122,14 @@ class Content(NamedTuple):
     records: bytes
 
     def record(self, key: bytes, msg_id: int) -> bytes:
-        """Return the sealed value of the MESSAGE row `key`.
+        """Return the stored value of the MESSAGE row `key`.
 
         If the content is corrupt, the value is empty, which readers treat as a corrupt record.
         """
         position = self.positions.get(msg_id)
         if position is None:
             return b""
-        return seal(key, self.records[self.ends[position] : self.ends[position + 1]])
+        return with_checksum(key, self.records[self.ends[position] : self.ends[position + 1]])
 
     @property
     def memory_bytes(self) -> int:
@@ -437,7 +437,7 @@ class ArchiveReader:
         if value is None and row is not None and decode_block(key, row).object:
             return self._content(key, decode_block(key, row))
         try:
-            return self.contents.add(block, unseal(content_key, value or b""))
+            return self.contents.add(block, verified_payload(content_key, value or b""))
         except StorageError:
             return Content({}, [0], b"")
 

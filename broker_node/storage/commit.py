@@ -3,9 +3,9 @@
 No request gets its reply before its changes are durable.
 
 Usage. Put the rows of one change into `commit.batch`, then call `then(done, ...)` once. The rows
-staged before a `then` are one atomic change. `then` may *seal* the batch, which means to queue it
+staged before a `then` are one atomic change. `then` may *close* the batch, which means to queue it
 for the disk and to open a new one, so read `commit.batch` again for each change. Inside
-`with commit.atomic():` no batch is sealed, so several changes with their `then` calls become one.
+`with commit.atomic():` no batch is closed, so several changes with their `then` calls become one.
 
 `done` is a *completion*. `done(error, *args)` runs on the event loop after the commit has
 returned, in the order of the `then` calls. `error` is None if the change is durable.
@@ -48,7 +48,7 @@ from mq9.errors import Mq9Error, error
 log = logging.getLogger("mq9.storage")
 
 Completion = tuple[Callable[..., None], tuple[Any, ...]]
-BeforeSeal = Callable[[], None]
+BeforeBatchClose = Callable[[], None]
 OnFailure = Callable[[Mq9Error], None]
 
 
@@ -62,7 +62,7 @@ class Settling(Protocol):
     def when_settled(self, done: Callable[..., None], *args: Any) -> None:
         """Like `then`, for a reader, if not `is_settled`.
 
-        It causes no commit of its own. It seals no batch, so it is safe in the middle of a change.
+        It causes no commit of its own. It closes no batch, so it is safe in the middle of a change.
         """
 
 
@@ -71,11 +71,11 @@ class Commit(Settling, Protocol):
 
     batch: Batch
 
-    def set_hooks(self, before_seal: BeforeSeal, on_failure: OnFailure) -> None:
+    def set_hooks(self, before_batch_close: BeforeBatchClose, on_failure: OnFailure) -> None:
         """Set the hooks of the component that keeps state in memory beside the store, once.
 
-        `before_seal` runs immediately before a batch is sealed. It stages the rows that are written
-        once per batch. `on_failure` runs after a failed commit, before the completions.
+        `before_batch_close` runs immediately before a batch is closed. It stages the rows that are
+        written once per batch. `on_failure` runs after a failed commit, before the completions.
         """
 
     @property
@@ -92,8 +92,8 @@ class Commit(Settling, Protocol):
     def atomic(self) -> AbstractContextManager[None]:
         """Return a context in which all staged rows are one change, of any size. It can nest."""
 
-    def seal(self) -> object:
-        """Seal the open batch, because it is full. In an atomic block, seal it at the end."""
+    def close_batch(self) -> object:
+        """Close the open batch, because it is full. In an atomic block, close it at the end."""
 
     def have_replicas_space(self) -> bool:
         """Whether the other brokers that must store a change have space for new messages."""
@@ -183,7 +183,7 @@ class CommitStats:
         self.changes_counts[bisect_left(CHANGES_BUCKETS, changes)] += 1
 
 
-class _SealedBatch(msgspec.Struct):
+class _ClosedBatch(msgspec.Struct):
     """The changes of one transaction and the completions that wait for it."""
 
     batch: Batch
@@ -215,9 +215,9 @@ class GroupCommit:
 
     Everything except `_run_writer_thread` runs on the loop's thread. A batch takes this way:
 
-        open (`batch`) -> sealed (`_queue`) -> being committed -> `_finish` runs its completions
+        open (`batch`) -> closed (`_queue`) -> being committed -> `_finish` runs its completions
 
-    `then` runs for each message, so one comparison with `_seal_above_bytes` answers two questions.
+    `then` runs for each message, so one comparison with `_close_above_bytes` answers two questions.
     While no commit is scheduled, the threshold is _IDLE, which even an empty batch exceeds, so the
     first `then` schedules a commit. Otherwise the threshold is the size of a full batch.
     """
@@ -249,7 +249,7 @@ class GroupCommit:
         # Runs each time that a further _MANY_BYTES are durable.
         self.on_many_bytes: Callable[[], object] = ignore_result
         self._many_bytes_at = _MANY_BYTES  # the value of `stats.bytes` at which it runs next
-        self._before_seal: BeforeSeal = ignore_result
+        self._before_batch_close: BeforeBatchClose = ignore_result
         self._on_failure: OnFailure = ignore_result
         self._is_replicated = is_replicated
         self._started_s = 0.0  # start of the last commit
@@ -262,25 +262,27 @@ class GroupCommit:
         self._call_soon_threadsafe = call_soon_threadsafe
         self._is_auto = mode == "auto"
         self._waiting: list[Completion] = []  # the completions of the open batch
-        self._queue: deque[_SealedBatch] = deque()  # oldest first
+        self._queue: deque[_ClosedBatch] = deque()  # oldest first
         self._last_queued: list[Completion] = []  # of the newest batch in `_queued_bytes`
         self._queued_bytes = 0  # of the queue and of the running commit
-        self._seal_above_bytes = _IDLE
+        self._close_above_bytes = _IDLE
         self.atomic_blocks = 0  # how many are open
         self._atomic = _AtomicBlock(self)
-        self._is_seal_due = False  # The batch is full, but an atomic block is still open.
+        self._is_batch_close_due = False  # The batch is full, but an atomic block is still open.
         self._closed = False
         self._on_paused: Callable[[], None] | None = None  # None: no pause
         self._is_held = False  # the pause has begun, and `resume` must start the next commit
         self._thread: threading.Thread | None = None
-        self._to_thread: SimpleQueue[_SealedBatch | None] = SimpleQueue()
-        self._from_thread: deque[tuple[_SealedBatch, Mq9Error | None]] = deque()
+        self._to_thread: SimpleQueue[_ClosedBatch | None] = SimpleQueue()
+        self._from_thread: deque[tuple[_ClosedBatch, Mq9Error | None]] = deque()
 
     def set_hooks(
-        self, before_seal: BeforeSeal = ignore_result, on_failure: OnFailure = ignore_result
+        self,
+        before_batch_close: BeforeBatchClose = ignore_result,
+        on_failure: OnFailure = ignore_result,
     ) -> None:
         """See `Commit.set_hooks`. The hooks are set late, because their owner needs the commit."""
-        self._before_seal = before_seal
+        self._before_batch_close = before_batch_close
         self._on_failure = on_failure
 
     # --- Staging ----------------------------------------------------------------------------------
@@ -289,8 +291,8 @@ class GroupCommit:
         """Run `done(error_or_None, *args)` once everything staged so far is durable, or failed."""
         waiting = self._waiting
         waiting.append((done, args))
-        if self.batch.bytes_staged > self._seal_above_bytes or len(waiting) > _WAITING_MAX:
-            self._schedule_or_seal()
+        if self.batch.bytes_staged > self._close_above_bytes or len(waiting) > _WAITING_MAX:
+            self._schedule_or_close_batch()
 
     @property
     def staged_bytes(self) -> int:
@@ -306,7 +308,7 @@ class GroupCommit:
         """See `Commit.when_settled`."""
         if self._queued_bytes and not (self._waiting or self.batch.bytes_staged):
             self._last_queued.append((done, args))
-        elif self._seal_above_bytes == _IDLE:
+        elif self._close_above_bytes == _IDLE:
             self.then(done, *args)
         else:
             self._waiting.append((done, args))
@@ -332,32 +334,32 @@ class GroupCommit:
         return ()
 
     def on_atomic_end(self) -> None:
-        """End an atomic block. After the outermost one, seal the batch if that was put off."""
+        """End an atomic block. After the outermost one, close the batch if that was put off."""
         self.atomic_blocks -= 1
-        if self._is_seal_due and not self.atomic_blocks:
-            self._is_seal_due = False
-            self.seal()
+        if self._is_batch_close_due and not self.atomic_blocks:
+            self._is_batch_close_due = False
+            self.close_batch()
 
-    def seal(self) -> None:
+    def close_batch(self) -> None:
         """Queue the open batch and open a new one. In an atomic block, do so at its end."""
         if self.atomic_blocks:
-            self._is_seal_due = True
+            self._is_batch_close_due = True
             return
-        self._before_seal()
+        self._before_batch_close()
         self._queue_batch()
 
-    def _schedule_or_seal(self) -> None:
+    def _schedule_or_close_batch(self) -> None:
         """The slow path of `then`: the commit is closed or idle, or the batch is full."""
         if self._closed:
             self._reject_staged()
-        elif self._seal_above_bytes == _IDLE:
-            self._seal_above_bytes = limits.COMMIT_BYTES_MAX
+        elif self._close_above_bytes == _IDLE:
+            self._close_above_bytes = limits.COMMIT_BYTES_MAX
             self._call_soon(self._on_turn)
         else:
-            self.seal()
+            self.close_batch()
 
     def _queue_batch(self) -> None:
-        self._queue.append(_SealedBatch(self.batch, self._waiting))
+        self._queue.append(_ClosedBatch(self.batch, self._waiting))
         self._last_queued = self._waiting
         self._queued_bytes += self.batch.bytes_staged
         self.batch = Batch()
@@ -374,7 +376,7 @@ class GroupCommit:
         self._commit_next()
 
     def _commit_next(self) -> None:
-        """Start the next commit: of the oldest sealed batch, or else of the open one."""
+        """Start the next commit: of the oldest closed batch, or else of the open one."""
         if self._closed:
             return  # close() has committed everything
         if self._on_paused is not None:
@@ -383,23 +385,23 @@ class GroupCommit:
             return
         if not self._queue:
             if not self._waiting and not self.batch.bytes_staged:
-                self._seal_above_bytes = _IDLE
+                self._close_above_bytes = _IDLE
                 return
-            self.seal()
+            self.close_batch()
         self._start()
 
     def _start(self) -> None:
-        """Commit the oldest sealed batch, inline or on the writer thread."""
-        sealed = self._queue.popleft()
+        """Commit the oldest closed batch, inline or on the writer thread."""
+        closed_batch = self._queue.popleft()
         if self.stats.inline:
-            self._finish(sealed, self._commit(sealed.batch), has_blocked=True)
+            self._finish(closed_batch, self._commit(closed_batch.batch), has_blocked=True)
             return
         if self._thread is None:
             self._thread = threading.Thread(
                 target=self._run_writer_thread, name="mq9-commit", daemon=True
             )
             self._thread.start()
-        self._to_thread.put(sealed)
+        self._to_thread.put(closed_batch)
 
     def _commit(self, batch: Batch) -> Mq9Error | None:
         """Commit on the calling thread, and return the error for the completions, if any."""
@@ -418,7 +420,7 @@ class GroupCommit:
         return None
 
     def _finish(
-        self, sealed: _SealedBatch, failure: Mq9Error | None, *, has_blocked: bool = False
+        self, closed_batch: _ClosedBatch, failure: Mq9Error | None, *, has_blocked: bool = False
     ) -> None:
         """Process the result of a commit. `has_blocked` says that it ran inline.
 
@@ -426,9 +428,9 @@ class GroupCommit:
         does not wait for the completions. An inline commit is only scheduled, and runs after them.
         The statistics come last, so that no reply waits for them.
         """
-        batch = sealed.batch
+        batch = closed_batch.batch
         self._queued_bytes -= batch.bytes_staged
-        if sealed.waiting is self._last_queued:
+        if closed_batch.waiting is self._last_queued:
             self._last_queued = []
         # Read the times before the next commit starts, because the writer thread overwrites them.
         sync_s, commit_s = self._store.sync_s, self._commit_s
@@ -438,22 +440,22 @@ class GroupCommit:
             self.latency.add(_DISK, self._started_s, end_s, blocks=has_blocked)
         if failure is not None:
             self.stats.failures += 1
-            self._fail_staged(failure, sealed.waiting)
+            self._fail_staged(failure, closed_batch.waiting)
         if not self._closed:
             self._schedule_next()
         if failure is not None:
             return
 
-        complete(sealed.waiting, None)
+        complete(closed_batch.waiting, None)
         while self.after_completions:
             self.after_completions.pop()()
         if not self._closed:
             self.flush_output()  # The replies go out before the loop reads more input.
 
         if not batch.bytes_staged:
-            self.stats.completions += len(sealed.waiting)
+            self.stats.completions += len(closed_batch.waiting)
             return
-        self.stats.on_committed(batch, len(sealed.waiting), sync_s)
+        self.stats.on_committed(batch, len(closed_batch.waiting), sync_s)
         self.on_committed(batch)
         if self.stats.bytes >= self._many_bytes_at and not self._closed:
             self._many_bytes_at = self.stats.bytes + _MANY_BYTES
@@ -463,7 +465,7 @@ class GroupCommit:
     def _schedule_next(self) -> None:
         """Start or schedule the next commit; become idle when nothing is staged."""
         if not self._queue and not self._waiting and not self.batch.bytes_staged:
-            self._seal_above_bytes = _IDLE
+            self._close_above_bytes = _IDLE
         elif self.stats.inline:
             # Between two inline commits, the loop must get a turn to read its sockets.
             self._call_soon(self._on_turn)
@@ -502,11 +504,11 @@ class GroupCommit:
         self._queued_bytes = 0
         self._reset_memory(failure)
         complete(waiting, failure)
-        for sealed in later:
-            complete(sealed.waiting, failure)
+        for closed_batch in later:
+            complete(closed_batch.waiting, failure)
 
     def _reject_staged(self) -> None:
-        """Fail the open batch, which was staged after `close`. The sealed ones still commit."""
+        """Fail the open batch, which was staged after `close`. Earlier ones still commit."""
         waiting, self._waiting = self._waiting, []
         self.batch = Batch()
         failure = error("UNAVAILABLE", reason="the broker is stopping")
@@ -544,8 +546,8 @@ class GroupCommit:
 
     def _run_writer_thread(self) -> None:
         """Commit each batch from the loop, until None arrives."""
-        while (sealed := self._to_thread.get()) is not None:
-            self._from_thread.append((sealed, self._commit(sealed.batch)))
+        while (closed_batch := self._to_thread.get()) is not None:
+            self._from_thread.append((closed_batch, self._commit(closed_batch.batch)))
             try:
                 self._call_soon_threadsafe(self._collect)
             except RuntimeError:
@@ -563,16 +565,16 @@ class GroupCommit:
         if self._closed:
             return
         if self._waiting or self.batch:
-            self.seal()
+            self.close_batch()
         self._closed = True
-        self._seal_above_bytes = _IDLE  # Each later `then` takes the slow path, which rejects it.
+        self._close_above_bytes = _IDLE  # Each later `then` takes the slow path, which rejects it.
         if self._thread is not None:
             self._to_thread.put(None)
             self._thread.join()
             self._collect()
         while self._queue:
-            sealed = self._queue.popleft()
-            self._finish(sealed, self._commit(sealed.batch))
+            closed_batch = self._queue.popleft()
+            self._finish(closed_batch, self._commit(closed_batch.batch))
 
 
 def when_all_settled(commits: Iterable[Settling], done: Done) -> None:

@@ -60,7 +60,7 @@ class Format(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 FORMAT: Final = Format(FORMAT_VERSION, SLOTS, TABLE_COUNT, FEATURE_LEVEL)
-FORMAT_ROW: Final = records.seal(FORMAT_KEY, msgspec.msgpack.encode(FORMAT))
+FORMAT_ROW: Final = records.with_checksum(FORMAT_KEY, msgspec.msgpack.encode(FORMAT))
 
 
 def read_format_row(value: bytes | None, where: str) -> Format:
@@ -68,7 +68,7 @@ def read_format_row(value: bytes | None, where: str) -> Format:
     if value is None:
         raise error("DATA_DAMAGED", reason=f"{where} has no format row")
     try:
-        return msgspec.msgpack.decode(records.unseal(FORMAT_KEY, value), type=Format)
+        return msgspec.msgpack.decode(records.verified_payload(FORMAT_KEY, value), type=Format)
     except msgspec.MsgspecError as failure:
         raise error(
             "DATA_DAMAGED", reason=f"the format row of {where} cannot be read: {failure}"

@@ -190,14 +190,14 @@ def finish(txn: lmdb.Transaction[bytes]) -> None:
 
 def commit_row(txn: int, commit: int) -> bytes:
     """Return the value of the row COMMIT_KEY."""
-    return records.seal(COMMIT_KEY, layout.pack_u64(txn) + layout.pack_u64(commit))
+    return records.with_checksum(COMMIT_KEY, layout.pack_u64(txn) + layout.pack_u64(commit))
 
 
 def read_commit_row(row: bytes | None) -> tuple[int, int]:
     """Return the transaction and the last commit in the row COMMIT_KEY. Raises DATA_DAMAGED."""
     if row is None:
         return 0, 0
-    numbers = records.unseal(COMMIT_KEY, row)
+    numbers = records.verified_payload(COMMIT_KEY, row)
     txn = layout.unpack_u64(numbers[:8])
     if not numbers[8:]:
         return txn, txn  # Until format 2, each commit was one transaction.

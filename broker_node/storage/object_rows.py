@@ -23,7 +23,7 @@ from broker_node.storage.layout import ids_scope, pack_u64, slot_of
 
 _PART: Final = struct.Struct(">QBQI")
 _HEAD_BYTES: Final = 256  # roughly the size of the head, a link and its hold
-_PART_BYTES: Final = 32  # roughly the size of the key and the seal of a part
+_PART_BYTES: Final = 32  # roughly the size of the key and the checksum of a part
 
 
 class ObjectRow(IntEnum):

@@ -10,7 +10,7 @@ from typing import Final
 
 from broker_node.storage.interface import Row, Store, Table
 from broker_node.storage.layout import message_key, purged_key
-from broker_node.storage.records import unseal
+from broker_node.storage.records import verified_payload
 from mq9.protocol.priority import NORMAL
 
 # The last purged sequence, and how many MESSAGE rows there are up to it.
@@ -21,7 +21,7 @@ def read_purged(store: Store, mailbox: int) -> tuple[int, int]:
     """Return the two numbers of PURGED, which are 0 if no rows wait. Raises DATA_DAMAGED."""
     key = purged_key(mailbox)
     row = store.get(Table.SUBJECT, key)
-    return (0, 0) if row is None else PURGED.unpack(unseal(key, row))
+    return (0, 0) if row is None else PURGED.unpack(verified_payload(key, row))
 
 
 class WithoutPurged:

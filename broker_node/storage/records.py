@@ -1,6 +1,6 @@
-"""The bytes of a stored value. Every value of every table is sealed with a version and a checksum.
+"""The bytes of a stored value. Every value of every table has a version and a checksum.
 
-    sealed = version u8 | crc32 u32 (little endian) | payload
+    value = version u8 | crc32 u32 (little endian) | payload
 
 LMDB has no checksums of its own, so only the checksum of the record detects a flipped bit. The
 checksum covers the key and the payload. It therefore also detects a record under a wrong key, which
@@ -17,14 +17,14 @@ import struct
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from broker_node.base.loops import MESSAGE, SEAL, STATE
-from broker_node.base.loops import seal as seal  # noqa: PLC0414  # the inverse of `unseal`, in C
+from broker_node.base.loops import MESSAGE, RECORD_PREFIX, STATE
+from broker_node.base.loops import with_checksum as with_checksum  # noqa: PLC0414  # the inverse of `verified_payload`, in C
 from broker_node.storage.interface import Row
 from mq9.errors import error
 from mq9.protocol.message import StoredMessage
 
 VERSION: Final = 1
-_SEAL_BYTES: Final = SEAL.size
+_PREFIX_BYTES: Final = RECORD_PREFIX.size
 _MESSAGE_BYTES: Final = MESSAGE.size
 # The size field of a message's header has 16 bits. A header with this many bytes or more has this
 # value there, and its real size follows the fixed fields.
@@ -38,15 +38,19 @@ def moved(old: Row, key: bytes) -> bytes:
     Raises DATA_DAMAGED.
     """
     old_key, value = old
-    return value if key == old_key else value[:1] + seal(key, unseal(old_key, value, value[0]))[1:]
+    return (
+        value
+        if key == old_key
+        else value[:1] + with_checksum(key, verified_payload(old_key, value, value[0]))[1:]
+    )
 
 
-def unseal(key: bytes, value: bytes, version: int = VERSION) -> bytes:
+def verified_payload(key: bytes, value: bytes, version: int = VERSION) -> bytes:
     """Return the payload stored under `key`. Raises DATA_DAMAGED."""
-    if len(value) < _SEAL_BYTES:
+    if len(value) < _PREFIX_BYTES:
         raise error("DATA_DAMAGED", reason=f"record {label(key)} is cut short")
-    stored_version, checksum = SEAL.unpack_from(value)
-    payload = value[_SEAL_BYTES:]
+    stored_version, checksum = RECORD_PREFIX.unpack_from(value)
+    payload = value[_PREFIX_BYTES:]
     if checksum != crc32(payload, crc32(key)):
         raise error("DATA_DAMAGED", reason=f"record {label(key)} fails its checksum")
     if stored_version != version:
@@ -64,19 +68,19 @@ def label(key: bytes) -> str:
 
 
 def pack_message(key: bytes, message: StoredMessage) -> bytes:
-    """Return the sealed record of `message` under the row key `key`."""
+    """Return the record of `message` under the row key `key`."""
     create_ms, expires_ms, header, mq9_key, tags, reply, payload = message
     head = MESSAGE.pack(
         create_ms, expires_ms, min(len(header), LONG_HEADER), len(mq9_key), len(tags), len(reply)
     )
     if len(header) >= LONG_HEADER:
         head += _LONG_SIZE.pack(len(header))
-    return seal(key, b"".join((head, header, mq9_key, tags, reply, payload)))
+    return with_checksum(key, b"".join((head, header, mq9_key, tags, reply, payload)))
 
 
 def message_size(message: StoredMessage) -> int:
-    """Return the size of the sealed record of `message`, in bytes."""
-    size = _SEAL_BYTES + _MESSAGE_BYTES + sum(map(len, message[2:]))  # all fields after the times
+    """Return the size of the record of `message`, in bytes."""
+    size = _PREFIX_BYTES + _MESSAGE_BYTES + sum(map(len, message[2:]))  # all fields after the times
     # The first test is enough for most messages, and saves the look at the header.
     if size < LONG_HEADER or len(message.header) < LONG_HEADER:
         return size
@@ -91,7 +95,7 @@ def _long_header(body: bytes) -> tuple[int, int]:
 
 def unpack_message(key: bytes, value: bytes) -> StoredMessage:
     """Return the message in a record from `pack_message`. Raises DATA_DAMAGED."""
-    body = unseal(key, value)
+    body = verified_payload(key, value)
     try:
         create_ms, expires_ms, header_len, key_len, tags_len, reply_len = MESSAGE.unpack_from(body)
     except struct.error:
@@ -131,7 +135,7 @@ class MessageHead(NamedTuple):
 
 def unpack_head(key: bytes, value: bytes) -> MessageHead:
     """Return a part of what `unpack_message` returns, in two thirds of its time."""
-    body = unseal(key, value)
+    body = verified_payload(key, value)
     create_ms, expires_ms, header_bytes, key_bytes, _, _ = MESSAGE.unpack_from(body)
     start = _MESSAGE_BYTES
     if header_bytes == LONG_HEADER:
@@ -145,20 +149,20 @@ class MailboxState(NamedTuple):
 
     last_id: int
     counts: tuple[int, int, int, int]  # rows of Table.MESSAGE by tier
-    size: int  # bytes of the sealed records, including those of delayed messages
+    size: int  # bytes of the records, including those of delayed messages
     delayed: int  # rows of Table.DELAYED
     last_ms: int  # create time of the newest message; the next one is never earlier
     address: bytes = b""  # finds the mailbox of an id
 
 
 def pack_state(key: bytes, state: MailboxState) -> bytes:
-    """Return the sealed value of a STATE row."""
+    """Return the stored value of a STATE row."""
     head = STATE.pack(state.last_id, *state.counts, state.size, state.delayed, state.last_ms)
-    return seal(key, head + state.address)
+    return with_checksum(key, head + state.address)
 
 
 def unpack_state(key: bytes, value: bytes) -> MailboxState:
     """Return the counters in a record from `pack_state`. Raises DATA_DAMAGED."""
-    body = unseal(key, value)
+    body = verified_payload(key, value)
     last_id, c0, c1, c2, c3, size, delayed, last_ms = STATE.unpack_from(body)
     return MailboxState(last_id, (c0, c1, c2, c3), size, delayed, last_ms, body[STATE.size :])

@@ -204,6 +204,6 @@ def _skip_ids(directory: Path, id_owners: IdOwners, last_ids: Mapping[int, int])
 def _intact_payloads(rows: lmdb.Cursor[bytes]) -> Iterator[bytes]:
     for key, value in rows:
         try:
-            yield records.unseal(key, value)
+            yield records.verified_payload(key, value)
         except StorageError:
             continue

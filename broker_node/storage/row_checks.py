@@ -77,7 +77,7 @@ class RowChecker:
             try:
                 if handle_row is not None:
                     handle_row(key, value)
-                records.unseal(key, value)
+                records.verified_payload(key, value)
             except (Mq9Error, struct.error) as failure:
                 self._on_corrupt_record(table, key, failure)
             yield key, value
@@ -157,7 +157,7 @@ class RowChecker:
         indexed = self._indexed.setdefault(mailbox, [0, 0])
         purged_id = self._purged.get(mailbox, 0)
         if key == layout.purged_key(mailbox):  # This row precedes the index.
-            self._purged[mailbox], hidden = PURGED.unpack(records.unseal(key, value))
+            self._purged[mailbox], hidden = PURGED.unpack(records.verified_payload(key, value))
             if mailbox in self._counts:
                 self._counts[mailbox][NORMAL] -= hidden
         elif kind == b"\1":  # The row of a subject ends with its last id, and its message count.
@@ -184,7 +184,7 @@ class RowChecker:
     def _on_object(self, key: bytes, value: bytes) -> None:
         """Count the parts of objects, which follow their heads. Those without one await removal."""
         if key[8:9] == bytes((ObjectRow.HEAD,)):
-            head = decode_head(records.unseal(key, value))
+            head = decode_head(records.verified_payload(key, value))
             self._parts[part_key(head.mailbox, head.number, 0)[:-4]] = head.parts
         elif key[:-4] in self._parts:
             self._parts[key[:-4]] -= 1

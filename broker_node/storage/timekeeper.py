@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from uuid import UUID
 
 from broker_node.storage.interface import Batch, Store, Table
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.base.clock import SMALL_MS, Clock, SystemClock
 from mq9.common.config.settings import Settings
 from mq9.errors import StorageError
@@ -92,7 +92,7 @@ class Timekeeper:
         row = store.get(Table.META, TIME_KEY)
         if row is not None:
             try:
-                self._resume(SavedTime(*_ROW.unpack_from(unseal(TIME_KEY, row))))
+                self._resume(SavedTime(*_ROW.unpack_from(verified_payload(TIME_KEY, row))))
             except (StorageError, struct.error) as failure:
                 log.warning(
                     "the saved time is damaged, and the broker uses the clock of the machine: %s",
@@ -171,7 +171,7 @@ class Timekeeper:
             self._saved = SavedTime(
                 clock.wall_ms(), clock.shift_ms, round(clock.since_boot_s() * 1000), self._boot_id
             )
-            batch.put(Table.META, TIME_KEY, seal(TIME_KEY, self._saved.pack()))
+            batch.put(Table.META, TIME_KEY, with_checksum(TIME_KEY, self._saved.pack()))
         old_broker_ms, old_real_ms = self._offsets
         broker_ms, real_ms = self._offsets = self._offsets_ms()
         return Jumps(

@@ -118,7 +118,7 @@ def test_c_packs_the_same_records(
 
 
 @given(messages, st.integers(0, 1 << 62), st.binary(max_size=80))
-def test_c_seals_the_same_rows(message: Publish, create_ms: int, key: bytes) -> None:
+def test_c_adds_the_same_checksums(message: Publish, create_ms: int, key: bytes) -> None:
     arguments = (
         message_key(1 << 63, 2, 1),
         create_ms,
@@ -127,7 +127,9 @@ def test_c_seals_the_same_rows(message: Publish, create_ms: int, key: bytes) -> 
         message.payload,
     )
     assert c_loops.pack_plain_message(*arguments) == python_loops.pack_plain_message(*arguments)
-    assert c_loops.seal(key, message.payload) == python_loops.seal(key, message.payload)
+    assert c_loops.with_checksum(key, message.payload) == python_loops.with_checksum(
+        key, message.payload
+    )
 
 
 NUMBERS = st.integers(0, (1 << 64) - 1)
@@ -241,9 +243,9 @@ def test_reply_is_that_of_a_single_send() -> None:
         ("write_replies", b"a.", b"1", 1, [None]),
         ("write_replies", b"a.", b"1", [1], []),
         ("write_replies", b"a.", b"1", [None], [Publish(b"", b"a.b", b"", b"")]),
-        ("seal", b"key"),
-        ("seal", "key", b""),
-        ("seal", b"key", "text"),
+        ("with_checksum", b"key"),
+        ("with_checksum", "key", b""),
+        ("with_checksum", b"key", "text"),
         ("pack_plain_message", b"", 1, b"", b"", "text"),
         ("stage_part", [None], (id, 1), (id, 1), {}, (1, 1), 1),
         ("stage_part", [], (id, 1), (id, 1), {}, (1, 1), -1),

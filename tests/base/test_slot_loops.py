@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from broker_node.base.loops import pack_slot_row, stage_entry
 from broker_node.cluster.replication.shard_log import LogRow, SlotRow, encode
 from broker_node.storage.interface import Batch, Table
-from broker_node.storage.records import seal
+from broker_node.storage.records import with_checksum
 
 # Both sides of each limit at which msgpack uses more bytes.
 NUMBERS = st.sampled_from(
@@ -31,10 +31,10 @@ ROWS = st.dictionaries(
 def test_rows_of_an_entry_have_the_format(rows: Any, slot: int, first: int, last: int) -> None:
     slot_key, history = slot.to_bytes(2), [(3, 1), (700, 9)]
     log_key, row_end = slot_key + last.to_bytes(8), encode(history) + encode(False)
-    log_row = seal(
+    log_row = with_checksum(
         log_key, encode(LogRow(first, {table: list(changes) for table, changes in rows.items()}))
     )
-    slot_row = seal(slot_key, encode(SlotRow(last, history)))
+    slot_row = with_checksum(slot_key, encode(SlotRow(last, history)))
     wanted = rows | {Table.SLOT_LOG: {log_key: log_row}, Table.SLOT: {slot_key: slot_row}}
     wanted[Table.MESSAGE] = {b"earlier": b"stays"} | rows.get(Table.MESSAGE, {})
     batch = Batch()

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from broker_node.protocols.jetstream.streams.stream_keys import subject_head_key, subject_key
 from broker_node.storage.layout import message_key
-from broker_node.storage.records import message_size, pack_message, seal
+from broker_node.storage.records import message_size, pack_message, with_checksum
 from mq9.nats.frames import Publish
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.priority import NORMAL
@@ -82,7 +82,7 @@ def test_rows_of_messages_have_the_format(run: list[Publish], number: int, is_ad
         for seq, each in messages.items()
     }
     index = {
-        (key := subject_key(number, each.reply, seq)): seal(key, b"")
+        (key := subject_key(number, each.reply, seq)): with_checksum(key, b"")
         for seq, each in messages.items()
     }
     for module in BOTH:
@@ -105,7 +105,7 @@ def test_rows_of_subjects_are_read_until_corruption(
     }
     keys = [subject_head_key(number, subject) for subject in heads]
     wanted = [
-        seal(key, a.to_bytes(8) + b.to_bytes(8)) if b else None
+        with_checksum(key, a.to_bytes(8) + b.to_bytes(8)) if b else None
         for key, (a, b) in zip(keys, heads.values(), strict=True)
     ]
     for module in BOTH:
@@ -114,7 +114,7 @@ def test_rows_of_subjects_are_read_until_corruption(
             map(len, [*keys, *filter(None, wanted)])
         )
         assert rows == dict(zip(keys, wanted, strict=True))
-        for corrupt in (b"", seal(b"other", bytes(16)), seal(b"k", bytes(17))):
+        for corrupt in (b"", with_checksum(b"other", bytes(16)), with_checksum(b"k", bytes(17))):
             found = module.read_heads([*keys, b"k", b"l"], [*wanted, corrupt, None])
             assert found == [head if head[1] else (0, 0) for head in heads.values()]
 

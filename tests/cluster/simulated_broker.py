@@ -19,7 +19,7 @@ from broker_node.cluster.replication.split_or_merge import SplitOrMerge
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.layout import message_key, pack_u64, unpack_u64
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from meta_service import elections, reshaping, rules
 from mq9.errors import Mq9Error, StorageError
 from mq9.testing.clock import ManualClock
@@ -131,7 +131,7 @@ class Partition:
         self.mailbox = slot << 48 | 1
         self.key = pack_u64(self.mailbox)
         row = store.get(Table.STATE, self.key)
-        self.count = unpack_u64(unseal(self.key, row)) if row else 0
+        self.count = unpack_u64(verified_payload(self.key, row)) if row else 0
 
     def write(self) -> None:
         world = self.world
@@ -139,7 +139,7 @@ class Partition:
         key = message_key(self.mailbox, TIER, world.last_message)
         self.count += 1
         world.slot_of[key] = self.slot
-        self._commit(key, seal(key, b"x" * world.random.randrange(1, 200)), world.written)
+        self._commit(key, with_checksum(key, b"x" * world.random.randrange(1, 200)), world.written)
 
     def remove(self, key: bytes) -> None:
         if self.store.get(Table.MESSAGE, key) is None or key in self.world.removing:
@@ -154,7 +154,7 @@ class Partition:
             batch.delete(Table.MESSAGE, key)
         else:
             batch.put(Table.MESSAGE, key, value)
-        batch.put(Table.STATE, self.key, seal(self.key, pack_u64(self.count)))
+        batch.put(Table.STATE, self.key, with_checksum(self.key, pack_u64(self.count)))
         self.world.unanswered[self] += 1
         self.commit.then(self._on_committed, key, acknowledged)
 

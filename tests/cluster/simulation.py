@@ -36,7 +36,7 @@ from broker_node.cluster.replication.shard_logs import stored_shards
 from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.layout import pack_u64, slot_range, unpack_u64
 from broker_node.storage.memory_store import MemoryStore
-from broker_node.storage.records import unseal
+from broker_node.storage.records import verified_payload
 from meta_service import rules
 from meta_service.change import Change, Refused, check, holders
 from meta_service.change import View as MetaView
@@ -656,7 +656,7 @@ class Simulation:
         self.check_complete(view.primary, slot)
         key = pack_u64(slot << 48 | 1)
         state = first.get((Table.STATE, key))
-        count = unpack_u64(unseal(key, state)) if state else 0
+        count = unpack_u64(verified_payload(key, state)) if state else 0
         if count != len(keys):
             raise InvariantError(f"slot {slot} counts {count} messages and has {len(keys)}")
         for name in NODES:

@@ -20,7 +20,7 @@ from functools import partial
 from broker_node.cluster.replication.shard_logs import ShardLogs
 from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.layout import slot_range
-from broker_node.storage.records import unseal
+from broker_node.storage.records import verified_payload
 from meta_service.change import holders
 from meta_service.elections import COMPARE_ALONE_WAIT_MS, order
 from mq9.errors import StorageError
@@ -201,7 +201,7 @@ class StorageFaultSimulation(Simulation):
             table, key = self.changed_row
             try:
                 if (value := self.stores[name].get(table, key)) is not None:
-                    unseal(key, value)
+                    verified_payload(key, value)
             except StorageError:
                 return True
         self.changed_row = None
@@ -216,7 +216,7 @@ class StorageFaultSimulation(Simulation):
             for slot in broker.partitions:
                 try:
                     for key, value in broker.store.scan(Table.MESSAGE, *slot_range(slot), ALL):
-                        unseal(key, value)
+                        verified_payload(key, value)
                 except StorageError as failure:
                     broker.replicator.leaders[
                         slot - broker.session.slots[slot].slots_before

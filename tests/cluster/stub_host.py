@@ -77,12 +77,12 @@ class StubHost:
             call_soon_threadsafe=call_soon,
             mode="inline",
         )
-        self.commit.set_hooks(before_seal=self._before_seal)
+        self.commit.set_hooks(before_batch_close=self._before_batch_close)
         self.slow_brokers = SlowBrokers(name)
         self.space_levels: dict[str, peer.Room] = {}
         self.sent: list[tuple[str, str, Any]] = []
         self.isr_requests: list[list[str]] = []
-        self._to_seal: list[Leader] = []
+        self._with_open_batch: list[Leader] = []
 
     def send(self, node: str, kind: str, message: Message) -> bool:
         self.sent.append((node, kind, message))
@@ -106,16 +106,16 @@ class StubHost:
     def run_repair(self, repair: Callable[[], None]) -> None:
         repair()
 
-    def schedule_seal(self, leader: Leader) -> None:
+    def schedule_batch_close(self, leader: Leader) -> None:
         self.commit.then(self._on_committed)
-        self._to_seal.append(leader)
+        self._with_open_batch.append(leader)
 
-    def _before_seal(self) -> None:
-        for leader in self._to_seal:
-            leader.seal(self.commit.batch, self.now_s())
+    def _before_batch_close(self) -> None:
+        for leader in self._with_open_batch:
+            leader.close_batch(self.commit.batch, self.now_s())
 
     def _on_committed(self, failure: Mq9Error | None) -> None:
-        leaders, self._to_seal = self._to_seal, []
+        leaders, self._with_open_batch = self._with_open_batch, []
         for leader in leaders:
             leader.on_local_commit(leader.log.last, self.now_s())
 

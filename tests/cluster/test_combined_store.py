@@ -22,7 +22,7 @@ from broker_node.storage.layout import (
     unpack_expiry_key,
 )
 from broker_node.storage.lmdb_store import LmdbStore
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.errors import Mq9Error
 
 
@@ -31,7 +31,7 @@ def broker(directory: Path, slots: dict[int, SlotRow]) -> Path:
     batch, name = Batch(), directory.name.encode()
     for slot, row in slots.items():
         key = slot_range(slot)[0]
-        batch.put(Table.SLOT, key, seal(key, encode(row)))
+        batch.put(Table.SLOT, key, with_checksum(key, encode(row)))
         batch.put(Table.META, sequence_key(slot), name)
         for table in SLOT_TABLES:
             batch.put(table, key + name, b"row")
@@ -83,7 +83,11 @@ def with_shard(
         for slot in shard:
             batch.put(Table.AGENT, slot_range(slot)[0], directory.name.encode())
         for key, entries in ids.items():
-            batch.put(Table.IDS, key, seal(key, b"".join(ENTRY.pack(*entry) for entry in entries)))
+            batch.put(
+                Table.IDS,
+                key,
+                with_checksum(key, b"".join(ENTRY.pack(*entry) for entry in entries)),
+            )
         store.commit(batch)
     return directory
 
@@ -122,7 +126,8 @@ def test_copies_with_different_shards_give_each_slot_its_ids(
             b"whole",
         ]
         found = {
-            key: set(ENTRY.iter_unpack(unseal(key, row))) for key, row in result.rows(Table.IDS)
+            key: set(ENTRY.iter_unpack(verified_payload(key, row)))
+            for key, row in result.rows(Table.IDS)
         }
         assert found == {
             own[5]: {entry(5, 40)},

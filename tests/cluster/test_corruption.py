@@ -16,7 +16,7 @@ from broker_node.cluster.replication.shard_log import SLOT_TABLES, ShardLog
 from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.layout import sequence_key, slot_of, slot_range
 from broker_node.storage.lmdb_store import LmdbStore
-from broker_node.storage.records import unseal
+from broker_node.storage.records import verified_payload
 from mq9.errors import Mq9Error, StorageError
 from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
@@ -54,7 +54,7 @@ def unreadable_rows(directory: Path, slot: int) -> list[str]:
         for table in (*SLOT_TABLES, Table.SLOT, Table.SLOT_LOG):
             for key, value in store.scan(table, *slot_range(slot), 1 << 20):
                 try:
-                    unseal(key, value)
+                    verified_payload(key, value)
                 except Mq9Error as failure:
                     failures.append(f"{table.name}: {failure.text}")
     finally:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from broker_node.base.callbacks import ignore_result
 from broker_node.storage.interface import Table
-from broker_node.storage.records import seal
+from broker_node.storage.records import with_checksum
 from tests.cluster.simulation import Simulation
 from tests.cluster.single_replicator import SLOT, SingleReplicator
 
@@ -32,7 +32,7 @@ def test_forwarded_messages_are_no_load_of_their_leader() -> None:
     replicator, commit = broker.replicator, broker.replicator.leaders[SLOT].commit
     for number, size in enumerate((10_000, 500_000)):
         key, own_bytes = SLOT.to_bytes(2) + number.to_bytes(15), replicator.uncommitted_bytes
-        commit.batch.put(Table.MESSAGE, key, seal(key, bytes(size)))
+        commit.batch.put(Table.MESSAGE, key, with_checksum(key, bytes(size)))
         commit.then(ignore_result)
     replicator.count_as_forwarded(replicator.uncommitted_bytes - own_bytes)
     assert 10_000 < replicator.load_bytes < 11_000

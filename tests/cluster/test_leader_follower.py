@@ -18,7 +18,7 @@ from broker_node.cluster.replication.shard_log import ShardLog, decode_rows, enc
 from broker_node.cluster.replication.snapshot import SnapshotTransfer
 from broker_node.storage.interface import TABLE_COUNT, Batch, Table
 from broker_node.storage.layout import FORMAT_KEY, sequence_key
-from broker_node.storage.records import seal
+from broker_node.storage.records import with_checksum
 from mq9.errors import Mq9Error, StorageError
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
@@ -48,7 +48,7 @@ class ReplicatedSlot:
 
     def write(self, key: bytes) -> None:
         """Make one entry, and store it on the disk of the leader."""
-        self.leader.commit.batch.put(Table.MESSAGE, key, seal(key, b"x"))
+        self.leader.commit.batch.put(Table.MESSAGE, key, with_checksum(key, b"x"))
         self.leader.commit.then(self._on_committed, key)
         self.run()
 
@@ -98,13 +98,13 @@ def test_entry_is_committed_when_the_in_sync_set_has_it() -> None:
     slot.deliver("c")
     assert slot.committed == [KEYS[0]]
     assert [slot.hosts[name].store.get(Table.MESSAGE, KEYS[0]) for name in "abc"] == [
-        seal(KEYS[0], b"x")
+        with_checksum(KEYS[0], b"x")
     ] * 3
 
 
 def _write_many_rows(slot: ReplicatedSlot) -> None:
     for key in KEYS[1:BUSY_ROWS_MIN]:
-        slot.leader.commit.batch.put(Table.MESSAGE, key, seal(key, b"x"))
+        slot.leader.commit.batch.put(Table.MESSAGE, key, with_checksum(key, b"x"))
     slot.write(KEYS[0])
 
 
@@ -132,7 +132,7 @@ def test_changes_behind_a_large_entry_share_the_next_one(situation: str, entries
     assert set(KEYS[-3:]) <= set(message_keys(slot.hosts["c"]))
 
 
-@pytest.mark.parametrize("cause", ["size", "seal"])
+@pytest.mark.parametrize("cause", ["size", "close_batch"])
 def test_held_changes_can_leave_before_the_commit(cause: str) -> None:
     slot = ReplicatedSlot()
     slot.deliver("b", "c")
@@ -140,10 +140,12 @@ def test_held_changes_can_leave_before_the_commit(cause: str) -> None:
     slot.write(KEYS[-1])
     assert len(slot.leader.pending) == 1
     if cause == "size":
-        slot.leader.commit.batch.put(Table.MESSAGE, KEYS[-2], seal(KEYS[-2], bytes(200_000)))
+        slot.leader.commit.batch.put(
+            Table.MESSAGE, KEYS[-2], with_checksum(KEYS[-2], bytes(200_000))
+        )
         slot.write(KEYS[-3])
     else:
-        slot.leader.commit.seal()
+        slot.leader.commit.close_batch()
         slot.run()
     assert len(slot.leader.pending) == 2
     assert KEYS[-1] in message_keys(slot.hosts["a"])
@@ -232,12 +234,12 @@ def test_snapshot_does_not_contain_corrupt_records() -> None:
     host = StubHost("a")
     batch = Batch()
     for key in KEYS[:3]:
-        batch.put(Table.MESSAGE, key, seal(key, b"x"))
+        batch.put(Table.MESSAGE, key, with_checksum(key, b"x"))
     host.store.commit(batch)
     rows = decode_rows(SnapshotTransfer(1, 1, ShardLog(host.store, SHARD), 0).next_part().rows)
     assert list(rows[Table.MESSAGE]) == KEYS[:3]
     batch = Batch()
-    batch.put(Table.MESSAGE, KEYS[1], seal(KEYS[1], b"x")[:-1] + b"y")
+    batch.put(Table.MESSAGE, KEYS[1], with_checksum(KEYS[1], b"x")[:-1] + b"y")
     host.store.commit(batch)
     with pytest.raises(Mq9Error, match="fails its checksum"):
         SnapshotTransfer(1, 1, ShardLog(host.store, SHARD), 0).next_part()
@@ -300,7 +302,7 @@ def follower_with_one_entry() -> tuple[StubHost, Follower]:
     first = peer.Append(slot=SLOT, epoch=5, previous=0, offset=1)
     first.rows = encode(
         {
-            int(Table.MESSAGE): {KEYS[0]: seal(KEYS[0], b"x")},
+            int(Table.MESSAGE): {KEYS[0]: with_checksum(KEYS[0], b"x")},
             int(Table.META): {sequence_key(SLOT): b"1"},
         }
     )
@@ -420,7 +422,7 @@ def test_reader_shares_the_outcome_of_the_last_entry(survives: bool) -> None:
     commit = slot.leader.commit
     assert commit.is_settled
     results: list[Mq9Error | None] = []
-    commit.batch.put(Table.MESSAGE, KEYS[0], seal(KEYS[0], b"x"))
+    commit.batch.put(Table.MESSAGE, KEYS[0], with_checksum(KEYS[0], b"x"))
     commit.then(results.append)
     slot.run()
     slot.deliver("b")

@@ -27,7 +27,7 @@ from broker_node.storage.layout import (
     unpack_transfer_key,
 )
 from broker_node.storage.memory_store import MemoryStore
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from meta_service.change import View
 from meta_service.disk import Disk
 from meta_service.journal import LmdbJournal
@@ -282,13 +282,13 @@ def test_rows_without_a_name_are_found_with_other_slots(tmp_path: Path, slots: i
         for slot in range(slots)
     ]
     for table, key, payload in keys:
-        batch.put(table, key, seal(key, payload))
+        batch.put(table, key, with_checksum(key, payload))
     store.commit(batch)
     single = merged(store, tmp_path, slots)
     for group in groups:
         key = kafka_offset_key(slot_of(group), group, b"topic", 0)
-        assert unseal(key, rows(single, Table.KAFKA_OFFSET)[key]) == group
+        assert verified_payload(key, rows(single, Table.KAFKA_OFFSET)[key]) == group
     assert sum(key[0] == 0 for key in rows(single, Table.PEER)) == slots
     pin = pin_key(slot_of(b"name"), b"name")
-    assert unseal(pin, rows(single, Table.STEP)[pin]) == b"pin"
+    assert verified_payload(pin, rows(single, Table.STEP)[pin]) == b"pin"
     assert list(rows(single, Table.EXPIRY)) == [expiry_key(0, 9, ExpiryKind.PIN, pin)]

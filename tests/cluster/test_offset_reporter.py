@@ -11,7 +11,7 @@ import pytest
 from broker_node.cluster.membership.offset_reporter import OffsetReporter
 from broker_node.mailbox.model import GroupRow
 from broker_node.storage.layout import group_key, pack_u64, slot_of
-from broker_node.storage.records import seal
+from broker_node.storage.records import with_checksum
 from mq9.meta.client import MetaClient
 from mq9.v1 import meta_pb2
 from tests.cluster.processes import Cluster
@@ -35,7 +35,7 @@ def send_and_ack(client: RawClient) -> int:
 
 def group_row(mailbox: int, floor: int) -> dict[bytes, bytes]:
     key = group_key(mailbox, b"g")
-    return {key: seal(key, msgspec.msgpack.encode(GroupRow(1, (0, floor, 0))))}
+    return {key: with_checksum(key, msgspec.msgpack.encode(GroupRow(1, (0, floor, 0))))}
 
 
 class Service:

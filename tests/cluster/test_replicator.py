@@ -6,7 +6,7 @@ import pytest
 
 from broker_node.base.callbacks import ignore_result
 from broker_node.storage.interface import Table
-from broker_node.storage.records import seal
+from broker_node.storage.records import with_checksum
 from mq9.common.config.limits import COMMIT_OPS_MAX
 from mq9.errors import Mq9Error, StorageError
 from mq9.v1 import meta_pb2 as meta
@@ -38,10 +38,10 @@ def test_entry_is_durable_when_it_completes_in_a_full_commit(
         rows.append(broker.store.get(Table.MESSAGE, KEY))
 
     commit = broker.served[SLOT]
-    commit.batch.put(Table.MESSAGE, KEY, seal(KEY, b"x"))
+    commit.batch.put(Table.MESSAGE, KEY, with_checksum(KEY, b"x"))
     commit.then(on_committed)
     broker.loop.run()
-    assert rows == [seal(KEY, b"x")]
+    assert rows == [with_checksum(KEY, b"x")]
 
 
 @pytest.mark.parametrize("is_commit_full", [True, False])
@@ -55,7 +55,7 @@ def test_atomic_block_is_one_entry(broker: SingleReplicator, is_commit_full: boo
     with commit.atomic():
         for number in range(COMMIT_OPS_MAX):
             key = KEY + number.to_bytes(2)
-            commit.batch.put(Table.MESSAGE, key, seal(key, b"x"))
+            commit.batch.put(Table.MESSAGE, key, with_checksum(key, b"x"))
             commit.then(ignore_result)
     broker.loop.run()
     assert broker.replicator.leaders[SLOT].log.last == entry + 1

@@ -26,7 +26,7 @@ from broker_node.cluster.replication.follower import Follower
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.shard_log import ShardLog
 from broker_node.storage.interface import Table
-from broker_node.storage.records import seal
+from broker_node.storage.records import with_checksum
 from mq9.errors import Mq9Error
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
@@ -115,7 +115,7 @@ class Scenario:
     def _on_write(self, text: str) -> None:
         assert self.leader is not None
         key = next(self._writes)
-        self.leader.commit.batch.put(Table.MESSAGE, key, seal(key, text.encode()))
+        self.leader.commit.batch.put(Table.MESSAGE, key, with_checksum(key, text.encode()))
         self.leader.commit.then(self._on_committed, text)
 
     def _on_committed(self, failure: Mq9Error | None, text: str) -> None:

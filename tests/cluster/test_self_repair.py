@@ -15,7 +15,7 @@ from broker_node.cluster.membership.self_repair import _build, repair
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.journal import JOURNAL_FILE
 from broker_node.storage.lmdb_store import LmdbStore
-from broker_node.storage.records import seal
+from broker_node.storage.records import with_checksum
 from broker_node.storage.repair import corrupt_folders
 from mq9.common.config.limits import CHECKED_BYTES_MAX, DAMAGED_FOLDERS_MAX
 from mq9.common.config.settings import Settings
@@ -69,7 +69,7 @@ def test_last_copy_is_never_deleted(tmp_path: Path) -> None:
 
 def test_member_does_not_open_a_large_file_with_a_lost_page(tmp_path: Path) -> None:
     store, batch = LmdbStore(tmp_path, ballast_bytes=0, reserve_bytes=0), Batch()
-    batch.put(Table.DEDUP, b"id", seal(b"id", b""))
+    batch.put(Table.DEDUP, b"id", with_checksum(b"id", b""))
     for number in range(4):
         batch.put(Table.MESSAGE, b"%d" % number, bytes(CHECKED_BYTES_MAX // 4))
         store.commit(batch)

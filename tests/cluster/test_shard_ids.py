@@ -13,7 +13,7 @@ from broker_node.partitions.partition import Partition
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import OF_SHARD, SEQUENCE_BITS, shard_range
 from broker_node.storage.lmdb_store import LmdbStore
-from broker_node.storage.records import unseal
+from broker_node.storage.records import verified_payload
 from mq9.testing.broker import header_block
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
 
@@ -55,7 +55,7 @@ class Sender:
         for key, row in self.cluster.store.scan(Table.IDS, *shard_range(None), 10_000):
             slots = [
                 entry[3] >> SEQUENCE_BITS
-                for entry in ENTRY.iter_unpack(unseal(key, row))
+                for entry in ENTRY.iter_unpack(verified_payload(key, row))
                 if entry[3]
             ]
             assert len(slots) <= ENTRIES_MAX

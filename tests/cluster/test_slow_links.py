@@ -13,7 +13,7 @@ from broker_node.cluster.replication import follower
 from broker_node.cluster.replication.snapshot_sender import SnapshotSender
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import message_key, pack_u64, slot_range
-from broker_node.storage.records import MailboxState, pack_state, seal
+from broker_node.storage.records import MailboxState, pack_state, with_checksum
 from meta_service import rules
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster import slow_links
@@ -94,7 +94,7 @@ def repair(rows: str) -> int:
             batch.put(Table.MESSAGE, keys[len(keys) // 2], b"damaged")
         for number in range(12_000 if rows == "surplus" else 0):
             key = message_key(1, 3, number)
-            batch.put(Table.MESSAGE, key, seal(key, b""))
+            batch.put(Table.MESSAGE, key, with_checksum(key, b""))
         world.stores["b"].commit(batch)
         world.brokers["b"].replicator.followers[0].invalidate()
         world.break_links("b")

@@ -6,7 +6,7 @@ import msgspec
 
 from broker_node.storage.interface import Batch, Row, Table
 from broker_node.storage.memory_store import MemoryStore
-from broker_node.storage.records import seal
+from broker_node.storage.records import with_checksum
 from mq9.errors import error
 from mq9.testing.broker import InProcessBroker
 from tests.mailbox.hooked_client import HookedClient
@@ -140,7 +140,7 @@ def test_corrupt_trash_row_deletes_no_live_mailbox() -> None:
     client.command("MAILBOX.CREATE", {"name": "live"})
     client.send("live", b"one")
     [(live, _)] = store.scan(Table.STATE, *ALL_ROWS)
-    store.put(Table.TRASH, live, seal(b"another key", b""))
+    store.put(Table.TRASH, live, with_checksum(b"another key", b""))
     broker.advance(2)
     assert len(client.command("MSG.QUERY.live", {})["messages"]) == 1
     assert broker.broker.counters.damaged_records == 1

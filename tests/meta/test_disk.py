@@ -12,7 +12,7 @@ import lmdb
 import pytest
 
 from meta_service.disk import JOURNAL, NODE, SLOTS, Disk
-from meta_service.integrity import DIGEST_KEY, seal, unseal
+from meta_service.integrity import DIGEST_KEY, verified_payload, with_checksum
 from meta_service.journal import INDEX, LmdbJournal
 from mq9.errors import Mq9Error
 from tests.support.small_disk import mounted_disk
@@ -26,12 +26,12 @@ def disk(tmp_path: Path) -> Iterator[Disk]:
 
 
 def test_a_wrong_key_or_a_flipped_bit_is_corruption() -> None:
-    row = seal(b"key", b"value")
-    assert unseal(b"key", row) == b"value"
+    row = with_checksum(b"key", b"value")
+    assert verified_payload(b"key", row) == b"value"
     flipped = [(b"key", _flipped(row, place)) for place in range(len(row))]
     for key, corrupt in [(b"kez", row), (b"key", row[:-1]), (b"key", b""), *flipped]:
         with pytest.raises(Mq9Error, match="checksum"):
-            unseal(key, corrupt)
+            verified_payload(key, corrupt)
 
 
 def _flipped(row: bytes, place: int) -> bytes:

@@ -15,7 +15,7 @@ from meta_service import rules
 from meta_service.change import Refused
 from meta_service.disk import CONFIG, NODE, Disk, check_rows
 from meta_service.engine import ClusterDefaults, Engine, EngineOptions
-from meta_service.integrity import MARK_VERSION, read_tables, seal
+from meta_service.integrity import MARK_VERSION, read_tables, with_checksum
 from meta_service.state import CONFIG_KEY
 from meta_service.transport import Identity
 from meta_service.upgrades import plan_raise
@@ -277,7 +277,7 @@ def test_data_is_marked_when_the_cluster_reaches_the_level(
 
 def test_a_row_of_a_newer_version_is_rejected(tmp_path: Path) -> None:
     disk = Disk(tmp_path)
-    row = bytearray(seal(CONFIG_KEY, b"value"))
+    row = bytearray(with_checksum(CONFIG_KEY, b"value"))
     row[0] = MARK_VERSION + 1
     disk.write().put(CONFIG_KEY, bytes(row), db=disk._tables[CONFIG])
     with pytest.raises(

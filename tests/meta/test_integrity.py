@@ -13,7 +13,7 @@ import pytest
 
 from meta_service import integrity
 from meta_service.disk import NODE, OFFSETS, SLOTS, Disk, check_rows
-from meta_service.integrity import DIGEST_KEY, TABLE_NAMES, Digest, Table, seal
+from meta_service.integrity import DIGEST_KEY, TABLE_NAMES, Digest, Table, with_checksum
 from meta_service.repair import open_or_repair
 from meta_service.snapshot import Snapshots, checksum, state_rows
 from mq9.errors import Mq9Error
@@ -166,7 +166,10 @@ def test_commits_of_an_older_release_are_not_corruption(ram: Path) -> None:
     history(ram, random.Random(1))
     write_without_digest(
         ram,
-        {(b"node", b"hard"): seal(b"hard", b"later"), (b"slots", b"000"): seal(b"000", b"changed")},
+        {
+            (b"node", b"hard"): with_checksum(b"hard", b"later"),
+            (b"slots", b"000"): with_checksum(b"000", b"changed"),
+        },
     )
     for _ in range(2):
         disk = Disk(ram, sync=False)
@@ -179,7 +182,9 @@ def test_commits_of_an_older_release_are_not_corruption(ram: Path) -> None:
 )
 def test_one_row_of_a_newer_version_is_corruption(ram: Path, keys: list[bytes], text: str) -> None:
     history(ram, random.Random(1))
-    write_without_digest(ram, {(b"node", key): b"\3" + seal(key, b"x")[1:] for key in keys})
+    write_without_digest(
+        ram, {(b"node", key): b"\3" + with_checksum(key, b"x")[1:] for key in keys}
+    )
     with pytest.raises(Mq9Error, match=text):
         Disk(ram, sync=False)
 
@@ -209,7 +214,7 @@ def test_a_running_node_stops_if_its_file_is_cut_or_deleted(ram: Path, is_delete
 def test_an_older_row_reaches_no_peer_and_stops_the_node(ram: Path) -> None:
     disk = Disk(ram, sync=False)
     change(disk, random.Random(1))
-    disk.write().put(b"000", seal(b"000", b"of a lost write"), db=disk._tables[SLOTS])
+    disk.write().put(b"000", with_checksum(b"000", b"of a lost write"), db=disk._tables[SLOTS])
     disk.commit()
     with pytest.raises(Mq9Error, match="a write was lost"), disk.snapshot() as snapshot:
         list(state_rows(snapshot))

@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 from meta_service.frames import (
     LENGTH,
     NONCE_BYTES,
+    FrameAuthenticator,
     FrameError,
     Message,
-    Seal,
     decode,
     encode,
     frame_length,
@@ -462,21 +462,25 @@ async def test_an_introduction_with_tls_needs_the_secret_and_the_host(
 # --- Frames without a network -----------------------------------------------------------------------------------------
 
 
-def test_a_seal_accepts_each_frame_once_and_in_order() -> None:
-    writer, reader = Seal(b"k"), Seal(b"k")
+def test_an_authenticator_accepts_each_frame_once_and_in_order() -> None:
+    writer, reader = FrameAuthenticator(b"k"), FrameAuthenticator(b"k")
     first, second = writer.wrap(b"one"), writer.wrap(b"two")
     assert reader.unwrap(first[4:]) == b"one"
     with pytest.raises(FrameError):
         reader.unwrap(first[4:])
-    assert Seal(None).unwrap(b"x") == b"x"
+    assert FrameAuthenticator(None).unwrap(b"x") == b"x"
     with pytest.raises(FrameError):
-        Seal(b"k").unwrap(second[4:])
+        FrameAuthenticator(b"k").unwrap(second[4:])
 
 
 @pytest.mark.fuzz
 @given(st.binary(max_size=300))
 def test_decoding_raises_only_frame_errors(data: bytes) -> None:
-    for read in (decode, Seal(b"k").unwrap, lambda text: frame_length((text + b"\0" * 4)[:4])):
+    for read in (
+        decode,
+        FrameAuthenticator(b"k").unwrap,
+        lambda text: frame_length((text + b"\0" * 4)[:4]),
+    ):
         try:
             read(data)
         except FrameError:

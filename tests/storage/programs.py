@@ -230,7 +230,7 @@ def upgrade(*directories: str) -> None:
     newest = max(Table)
     for directory in directories:
         batch = Batch()
-        batch.put(newest, b"key", records.seal(b"key", b"value"))
+        batch.put(newest, b"key", records.with_checksum(b"key", b"value"))
         store = open_store(directory)
         store.commit(batch)
         store.close()

@@ -18,7 +18,7 @@ from broker_node.storage.backup_space import ask_for_more_space, wanted_fraction
 from broker_node.storage.directory import DirectoryLock, write_reserve
 from broker_node.storage.held_data import HeldData
 from broker_node.storage.interface import Table
-from broker_node.storage.records import seal
+from broker_node.storage.records import with_checksum
 from mq9.common.config.limits import BALLAST_BYTES
 from mq9.errors import Mq9Error
 from mq9.lmdb_format.lmdb_file import DATA_FILE
@@ -32,7 +32,7 @@ MIB = 1 << 20
 
 
 def _row(key: bytes, payload: bytes) -> tuple[Table, bytes, bytes]:
-    return Table.TASK, key, seal(key, payload)
+    return Table.TASK, key, with_checksum(key, payload)
 
 
 def _stream(directory: Path, folder: Path) -> None:
@@ -94,7 +94,7 @@ def test_stream_has_the_commits_of_the_journal(open_lmdb: OpenLmdb, tmp_path: Pa
 
 def test_stream_ends_at_a_corrupt_row(open_lmdb: OpenLmdb, tmp_path: Path) -> None:
     store = open_lmdb()
-    store.commit(batch_of((Table.TASK, b"key", seal(b"another key", b"payload"))))
+    store.commit(batch_of((Table.TASK, b"key", with_checksum(b"another key", b"payload"))))
     store.close()
     with pytest.raises(Mq9Error, match="damaged data: record, table TASK"):
         _stream(store.directory, tmp_path / "copy")

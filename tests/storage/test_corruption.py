@@ -164,7 +164,7 @@ def test_corrupt_record_is_reported_with_mailbox(
     record = open_lmdb(data).get(Table.MESSAGE, key)
     assert record is not None
     with pytest.raises(StorageError, match="checksum"):
-        records.unseal(key, record)
+        records.verified_payload(key, record)
 
 
 @pytest.mark.slow
@@ -246,7 +246,7 @@ def test_messages_without_state_row_are_reported(data: Path, open_lmdb: OpenLmdb
     assert (finding.kind, finding.mailbox) == ("count", 3)
     store = open_lmdb(data)
     batch = Batch()
-    batch.put(Table.TRASH, key, records.seal(key, b""))
+    batch.put(Table.TRASH, key, records.with_checksum(key, b""))
     store.commit(batch)
     store.close()
     assert verify_directory(data).ok

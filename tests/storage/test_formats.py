@@ -56,7 +56,7 @@ def one_of_each() -> Batch:
     batch = Batch()
 
     def put(table: Table, key: bytes, payload: bytes) -> None:
-        batch.put(table, key, records.seal(key, payload))
+        batch.put(table, key, records.with_checksum(key, payload))
 
     message_key = layout.message_key(MAILBOX, 0, 7)
     delayed_key = layout.delayed_key(MAILBOX, 1_800_000_000_000, 1)

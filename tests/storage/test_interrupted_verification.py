@@ -10,7 +10,7 @@ import pytest
 from broker_node.cluster.membership.self_repair import repair
 from broker_node.storage.directory import CRASH_FILE
 from broker_node.storage.interface import Table
-from broker_node.storage.records import seal
+from broker_node.storage.records import with_checksum
 from broker_node.storage.repair import corrupt_folders
 from mq9.errors import StorageError, error
 from mq9.v1 import meta_pb2 as meta
@@ -18,7 +18,7 @@ from tests.storage.conftest import OpenLmdb, batch_of
 
 pytestmark = pytest.mark.slow
 
-ROW = seal(b"key", b"value")
+ROW = with_checksum(b"key", b"value")
 
 
 @pytest.fixture

@@ -128,7 +128,9 @@ def test_other_format_is_rejected_and_unchanged(
     open_lmdb: OpenLmdb, tmp_path: Path, found: Format | None, code: str, text: str
 ) -> None:
     store = open_lmdb()
-    row = None if found is None else records.seal(FORMAT_KEY, msgspec.msgpack.encode(found))
+    row = (
+        None if found is None else records.with_checksum(FORMAT_KEY, msgspec.msgpack.encode(found))
+    )
     store.commit(batch_of((Table.META, FORMAT_KEY, row)))
     store.close()
     before = (tmp_path / "data" / DATA_FILE).read_bytes()

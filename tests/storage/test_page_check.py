@@ -12,7 +12,7 @@ from broker_node.storage.findings import Finding
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.page_check import check_pages
-from broker_node.storage.records import seal
+from broker_node.storage.records import with_checksum
 from broker_node.storage.verify_child import check_directory
 from mq9.errors import StorageError
 from mq9.lmdb_format.lmdb_file import DATA_FILE, META_PAGES, check_file
@@ -26,7 +26,7 @@ def write_rows(directory: Path, rng: random.Random) -> bytes:
     store, batch = LmdbStore(directory, ballast_bytes=0, reserve_bytes=0), Batch()
     for _ in range(100):
         key = rng.randbytes(16)
-        batch.put(Table.DEDUP, key, seal(key, bytes(200)))
+        batch.put(Table.DEDUP, key, with_checksum(key, bytes(200)))
     store.commit(batch)
     store.close()
     return (directory / DATA_FILE).read_bytes()

@@ -13,10 +13,10 @@ from broker_node.storage.records import (
     label,
     message_size,
     pack_message,
-    seal,
     unpack_head,
     unpack_message,
-    unseal,
+    verified_payload,
+    with_checksum,
 )
 from mq9.errors import StorageError
 from mq9.protocol.message import StoredMessage
@@ -54,7 +54,7 @@ def test_long_header_is_read_whole(size: int) -> None:
 def test_error_for_a_corrupt_record_has_no_address() -> None:
     """Logs contain these errors, and the key of a mailbox contains its address."""
     key = mailbox_key(b"private")
-    for corrupt in (b"", seal(key, b"x")[:-1], b"\x09" + seal(key, b"x")[1:]):
+    for corrupt in (b"", with_checksum(key, b"x")[:-1], b"\x09" + with_checksum(key, b"x")[1:]):
         with pytest.raises(StorageError, match=label(key)) as failure:
-            unseal(key, corrupt)
+            verified_payload(key, corrupt)
         assert b"private".hex() not in failure.value.text

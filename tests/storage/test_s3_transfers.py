@@ -14,7 +14,7 @@ from broker_node.storage.findings import Finding
 from broker_node.storage.held_data import HeldData
 from broker_node.storage.interface import Table
 from broker_node.storage.lmdb_store import LmdbStore
-from broker_node.storage.records import seal
+from broker_node.storage.records import with_checksum
 from broker_node.storage.s3_transfers import Bucket
 from broker_node.storage.verify_child import check_directory
 from mq9.common.files.backups import MANIFEST, File
@@ -169,7 +169,7 @@ def _stream(store: LmdbStore, stage: Path | None = None) -> list[str]:
     """Back up six parts of data. Return the files that this needs in the local folder."""
     keys = [b"%02d" % number for number in range(44)]
     for key in keys:
-        store.commit(batch_of((Table.TASK, key, seal(key, key * (1 << 19)))))
+        store.commit(batch_of((Table.TASK, key, with_checksum(key, key * (1 << 19)))))
     store.close()
     copier, local = BrokerCopier(stage=stage), list[str]()
 

@@ -50,7 +50,10 @@ class Workload:
             key = layout.pack_u64(mailbox)
             self._put(batch, Table.STATE, key, records.pack_state(key, state))
         self._put(
-            batch, Table.META, NUMBER_KEY, records.seal(NUMBER_KEY, layout.pack_u64(self.number))
+            batch,
+            Table.META,
+            NUMBER_KEY,
+            records.with_checksum(NUMBER_KEY, layout.pack_u64(self.number)),
         )
         return batch
 
@@ -66,9 +69,9 @@ class Workload:
         )
         self._put(batch, Table.MESSAGE, key, record)
         expiry = layout.expiry_key(0, rng.getrandbits(40), layout.ExpiryKind.MESSAGE, key)
-        self._put(batch, Table.EXPIRY, expiry, records.seal(expiry, b""))
+        self._put(batch, Table.EXPIRY, expiry, records.with_checksum(expiry, b""))
         dedup = layout.dedup_key(mailbox, rng.randbytes(12))
-        self._put(batch, Table.DEDUP, dedup, records.seal(dedup, layout.pack_u64(msg_id)))
+        self._put(batch, Table.DEDUP, dedup, records.with_checksum(dedup, layout.pack_u64(msg_id)))
         self._sent[-1].append((mailbox, key))
         self._count(mailbox, tier, 1, len(record), msg_id)
 
@@ -94,7 +97,7 @@ class Workload:
 def number_of(store: Store) -> int:
     """The number of the last commit in the store."""
     value = store.get(Table.META, NUMBER_KEY)
-    return 0 if value is None else layout.unpack_u64(records.unseal(NUMBER_KEY, value))
+    return 0 if value is None else layout.unpack_u64(records.verified_payload(NUMBER_KEY, value))
 
 
 def compare(store: Store) -> tuple[int, int, int]:
@@ -113,11 +116,11 @@ def compare(store: Store) -> tuple[int, int, int]:
             original = workload.rows.get((table, key))
             missing.discard((table, key))
             try:
-                payload = records.unseal(key, value)
+                payload = records.verified_payload(key, value)
             except StorageError:
                 corrupt += 1
             else:
-                wrong += original is None or records.unseal(key, original) != payload
+                wrong += original is None or records.verified_payload(key, original) != payload
     return wrong, corrupt, len(missing)
 
 

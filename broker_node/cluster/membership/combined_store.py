@@ -23,7 +23,7 @@ from broker_node.cluster.replication.shard_logs import stored_shards
 from broker_node.storage.interface import Batch, Row, Store, Table
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.receipts import RECEIPTS_FILE
-from broker_node.storage.records import seal
+from broker_node.storage.records import with_checksum
 from broker_node.storage.timekeeper import TIME_KEY
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import SLOTS
@@ -65,7 +65,7 @@ def combine_stores(sources: Sequence[Path], target: Path) -> None:
         times = (store.get(Table.META, TIME_KEY) for store in stores)
         if time := next(filter(None, times), None):
             batch.put(Table.META, TIME_KEY, time)
-        batch.put(Table.META, DISK_KEY, seal(DISK_KEY, secrets.token_bytes(16)))
+        batch.put(Table.META, DISK_KEY, with_checksum(DISK_KEY, secrets.token_bytes(16)))
         merged.commit_together([batch])  # Then the data file is complete without its journal.
 
 

@@ -43,7 +43,7 @@ from broker_node.storage.layout import (
     unpack_expiry_key,
 )
 from broker_node.storage.lmdb_store import LmdbStore
-from broker_node.storage.records import seal, unpack_state, unseal
+from broker_node.storage.records import unpack_state, verified_payload, with_checksum
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import SLOTS
 from mq9.errors import StorageError, error
@@ -79,9 +79,9 @@ def convert(store: LmdbStore, disk_id: bytes = b"", cluster_id: bytes = b"") -> 
     by `disk_id`. Raises STORAGE_FULL or STORAGE_FAILED; then nothing has changed.
     """
     ids = Batch()
-    ids.put(Table.META, DISK_KEY, seal(DISK_KEY, disk_id or secrets.token_bytes(16)))
+    ids.put(Table.META, DISK_KEY, with_checksum(DISK_KEY, disk_id or secrets.token_bytes(16)))
     if cluster_id:
-        ids.put(Table.META, CLUSTER_KEY, seal(CLUSTER_KEY, cluster_id))
+        ids.put(Table.META, CLUSTER_KEY, with_checksum(CLUSTER_KEY, cluster_id))
     changes: Iterable[Batch] = _changes(store) if needs_conversion(store) else ()
     store.commit_together(chain(changes, [ids]))
 
@@ -101,7 +101,9 @@ def _changes(store: LmdbStore) -> Iterator[Batch]:
 def begin_log(batch: Batch, slot: int) -> None:
     """Stage the log of a slot whose rows are older than its cluster."""
     key = slot_range(slot)[0]
-    batch.put(Table.SLOT, key, seal(key, encode(SlotRow(_FIRST_OFFSET, [(0, _FIRST_OFFSET)]))))
+    batch.put(
+        Table.SLOT, key, with_checksum(key, encode(SlotRow(_FIRST_OFFSET, [(0, _FIRST_OFFSET)])))
+    )
 
 
 def _chunks(store: LmdbStore, table: Table) -> Iterator[list[Row]]:
@@ -112,10 +114,10 @@ def _chunks(store: LmdbStore, table: Table) -> Iterator[list[Row]]:
         start = rows[-1][0] + b"\0"
 
 
-def _unseal(key: bytes, value: bytes | None) -> bytes | None:
+def _intact_payload(key: bytes, value: bytes | None) -> bytes | None:
     """Return the payload of a record, or None if the record is missing or corrupt."""
     try:
-        return unseal(key, value) if value is not None else None
+        return verified_payload(key, value) if value is not None else None
     except StorageError as failure:
         log.warning("the conversion ignores a record: %s; run `mq9 verify`", failure.text)
         return None
@@ -126,7 +128,7 @@ def _move_expiry(store: LmdbStore) -> Iterator[Batch]:
     for rows in _chunks(store, Table.EXPIRY):
         batch = Batch()
         for key, value in rows:
-            if _unseal(key, value) is None:  # A corrupt key may name any message.
+            if _intact_payload(key, value) is None:  # A corrupt key may name any message.
                 continue
             time_ms, kind, target = unpack_expiry_key(key)
             batch.delete(Table.EXPIRY, key)
@@ -134,7 +136,7 @@ def _move_expiry(store: LmdbStore) -> Iterator[Batch]:
             is_of_shared_ids = kind == ExpiryKind.IDS and target.startswith(_ALL_MAILBOXES)
             if not is_of_shared_ids:
                 new = expiry_key(_slot_of_key(target), time_ms, kind, target)
-                batch.put(Table.EXPIRY, new, seal(new, b""))
+                batch.put(Table.EXPIRY, new, with_checksum(new, b""))
         yield batch
 
 
@@ -143,15 +145,15 @@ def _distribute_ids(store: LmdbStore) -> Iterator[Batch]:
     for rows in _chunks(store, Table.IDS):
         batch = Batch()
         for key, value in rows:
-            payload = _unseal(key, value) if key.startswith(_ALL_MAILBOXES) else None
+            payload = _intact_payload(key, value) if key.startswith(_ALL_MAILBOXES) else None
             if payload is None:
                 continue  # The row belongs to one mailbox, or is corrupt.
             batch.delete(Table.IDS, key)  # This comes first, because slot 0 may use the key again.
             for slot, entries in split_entries(payload).items():
                 new = pack_u64(ids_scope(slot)) + key[len(_ALL_MAILBOXES) :]
-                batch.put(Table.IDS, new, seal(new, entries))
+                batch.put(Table.IDS, new, with_checksum(new, entries))
                 row = expiry_key(slot, last_end_ms(entries), ExpiryKind.IDS, new)
-                batch.put(Table.EXPIRY, row, seal(row, b""))
+                batch.put(Table.EXPIRY, row, with_checksum(row, b""))
         yield batch
 
 
@@ -162,7 +164,7 @@ def _distribute_audit_log(store: LmdbStore) -> Iterator[Batch]:
         batch = Batch()
         for key, value in rows:
             batch.delete(Table.AUDIT, key)  # This comes first: slot 0 may use the key again.
-            payload = _unseal(key, value)
+            payload = _intact_payload(key, value)
             if payload is not None:
                 row, offsets[slot] = copy_row(payload, slot, offsets[slot], sizes[slot])
                 batch.put(Table.AUDIT, *row)
@@ -177,7 +179,7 @@ def _count_mailboxes(store: LmdbStore, batch: Batch) -> None:
     for rows in _chunks(store, Table.ACCOUNT):
         for key, value in rows:
             batch.delete(Table.ACCOUNT, key)
-            payload = _unseal(key, value)
+            payload = _intact_payload(key, value)
             if payload is not None:
                 account = _accounts.decode(payload)
                 groups[account.name] = account.groups
@@ -187,7 +189,7 @@ def _count_mailboxes(store: LmdbStore, batch: Batch) -> None:
         for key, value in rows:
             slot = _slot_of_key(key)
             mailboxes[slot] += 1
-            payload = _unseal(key, value)
+            payload = _intact_payload(key, value)
             definition = _definitions.decode(payload) if payload is not None else None
             if definition is not None and definition.account:
                 name = definition.account
@@ -195,22 +197,22 @@ def _count_mailboxes(store: LmdbStore, batch: Batch) -> None:
                 row.add(1, _size_of(store, definition.mailbox))
     for (slot, name), row in accounts.items():
         key = account_key(name, slot)
-        batch.put(Table.ACCOUNT, key, seal(key, msgspec.msgpack.encode(row)))
+        batch.put(Table.ACCOUNT, key, with_checksum(key, msgspec.msgpack.encode(row)))
     counters = store.get(Table.META, SEQUENCE_KEY)
     last_sequence = (
-        COUNTERS.unpack(unseal(SEQUENCE_KEY, counters))[0] if counters is not None else 0
+        COUNTERS.unpack(verified_payload(SEQUENCE_KEY, counters))[0] if counters is not None else 0
     )
     batch.delete(Table.META, SEQUENCE_KEY)
     for slot, count in enumerate(mailboxes):
         key = sequence_key(slot)
-        batch.put(Table.META, key, seal(key, COUNTERS.pack(last_sequence, count)))
+        batch.put(Table.META, key, with_checksum(key, COUNTERS.pack(last_sequence, count)))
 
 
 def _size_of(store: LmdbStore, mailbox: int) -> int:
     """Return the bytes of all messages in a mailbox; 0 if its state is missing or corrupt."""
     key = pack_u64(mailbox)
     value = store.get(Table.STATE, key)
-    if value is None or _unseal(key, value) is None:
+    if value is None or _intact_payload(key, value) is None:
         return 0
     return unpack_state(key, value).size
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.layout import SEQUENCE_KEY
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.errors import error
 
 # Keys in the table META.
@@ -73,10 +73,10 @@ def check_single(store: Store) -> None:
 def read_id(store: Store, key: bytes) -> bytes:
     """Return the id that is stored under one of these keys; empty if there is none."""
     row = store.get(Table.META, key)
-    return unseal(key, row) if row is not None else b""
+    return verified_payload(key, row) if row is not None else b""
 
 
 def _write(store: Store, key: bytes, value: bytes) -> None:
     batch = Batch()
-    batch.put(Table.META, key, seal(key, value))
+    batch.put(Table.META, key, with_checksum(key, value))
     store.commit(batch)

@@ -23,7 +23,7 @@ import msgspec
 from broker_node.cluster.replication.host import Changes
 from broker_node.mailbox.model import GroupRow
 from broker_node.storage.layout import SEQUENCE_BITS, unpack_u64
-from broker_node.storage.records import unseal
+from broker_node.storage.records import verified_payload
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import META_FLOORS_PER_COMMAND_MAX
 from mq9.errors import Mq9Error
@@ -195,7 +195,7 @@ class OffsetReporter:
             if row is None:
                 by_slot[slot].forget.append(mailbox)
                 continue
-            group = _decode(unseal(key, row))
+            group = _decode(verified_payload(key, row))
             for tier, floor in enumerate(group.floors):
                 if floor:
                     by_slot[slot].floors.add(

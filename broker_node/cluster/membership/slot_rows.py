@@ -24,7 +24,7 @@ from broker_node.storage.layout import (
     sequence_key,
     slot_range,
 )
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.errors import StorageError
 
 log = logging.getLogger("mq9.cluster")
@@ -58,8 +58,8 @@ def rows_of(
                 entries.extend(_entries(own))
             payload = _pack_newest(entries)
             expiry = expiry_key(slot, last_end_ms(payload), ExpiryKind.IDS, key)
-            yield Table.IDS, key, seal(key, payload)
-            yield Table.EXPIRY, expiry, seal(expiry, b"")
+            yield Table.IDS, key, with_checksum(key, payload)
+            yield Table.EXPIRY, expiry, with_checksum(expiry, b"")
 
 
 def _own_rows(read: Read, slot: int) -> Iterator[tuple[Table, bytes, bytes]]:
@@ -97,7 +97,7 @@ def _entries_by_slot(shared: Row, slots: Collection[int]) -> dict[int, list[_Ent
 
 def _entries(row: Row) -> Iterable[_Entry]:
     try:
-        return ENTRY.iter_unpack(unseal(*row))
+        return ENTRY.iter_unpack(verified_payload(*row))
     except StorageError as failure:
         log.warning("some idempotency keys are lost: %s", failure.text)
         return ()

@@ -105,5 +105,5 @@ class Host(Protocol):
     def run_repair(self, repair: Callable[[], None]) -> None:
         """Run a function that reads all rows for a repair: now, or soon."""
 
-    def schedule_seal(self, leader: Leader) -> None:
-        """Call `leader.seal` when the broker's next commit is sealed."""
+    def schedule_batch_close(self, leader: Leader) -> None:
+        """Call `leader.close_batch` when the broker closes its next batch."""

@@ -106,7 +106,7 @@ class PendingEntry(msgspec.Struct):
     waiting: list[Completion]
     rows: Rows
     size_bytes: int
-    sealed_s: float
+    closed_s: float
     stored_s: float = math.inf  # On this broker. From then on, it waits only for the replicas.
 
 
@@ -209,7 +209,7 @@ class Leader:
             return False
         return sum(map(len, self.pending[-1].rows.values())) >= BUSY_ROWS_MIN
 
-    def seal(self, batch: Batch, now_s: float) -> int:
+    def close_batch(self, batch: Batch, now_s: float) -> int:
         """Make one entry of everything that is staged, send it, and return its offset.
 
         The entry goes into `batch`, the next commit of this broker. The replicas get it before that
@@ -269,9 +269,9 @@ class Leader:
         if self.pending and offset >= self.pending[0].offset:
             self.pending[offset - self.pending[0].offset].stored_s = now_s
         if self._timed is not None:
-            timed_offset, sealed_s = self._timed
+            timed_offset, closed_s = self._timed
             if offset >= timed_offset:
-                self.host.slow_brokers.add(self.node, now_s - sealed_s)
+                self.host.slow_brokers.add(self.node, now_s - closed_s)
                 self._timed = None
         self._advance()
 
@@ -295,7 +295,7 @@ class Leader:
         pending, now_s = self.pending, self.host.now_s()
         self._measure_replica_wait(now_s)
         if pending:
-            self._quickest_commit_s = min(self._quickest_commit_s, now_s - pending[0].sealed_s)
+            self._quickest_commit_s = min(self._quickest_commit_s, now_s - pending[0].closed_s)
         while pending and pending[0].offset <= stored:
             entry = pending.popleft()
             self._add_pending_bytes(-entry.size_bytes)
@@ -412,12 +412,12 @@ class Leader:
         replica.match_offset, replica.rejections = offset, 0
         replica.behind_since_s = now_s
         if replica.timed is not None:
-            timed_offset, sealed_s = replica.timed
+            timed_offset, closed_s = replica.timed
             if offset >= timed_offset:
                 # A replica that is neither in sync nor known as slow is still catching up, so its
                 # delay says nothing of its speed.
                 if replica.is_in_sync or replica.node in self.host.slow_brokers.names:
-                    self.host.slow_brokers.add(replica.node, now_s - sealed_s)
+                    self.host.slow_brokers.add(replica.node, now_s - closed_s)
                 replica.timed = None
         self._advance()
         if not replica.is_in_sync:
@@ -715,7 +715,7 @@ class Leader:
 
     def _oldest_pending_s(self, now_s: float) -> float:
         """Return when the oldest uncommitted entry was made, or `now_s` if there is none."""
-        return self.pending[0].sealed_s if self.pending else now_s
+        return self.pending[0].closed_s if self.pending else now_s
 
     # --- Time -------------------------------------------------------------------------------------
 

@@ -130,9 +130,9 @@ class Replicator:
         self._memberships: dict[int, meta.Slot] = {}
         # Probes for shards whose split or merge is not in the view yet.
         self._early_probes: dict[int, tuple[PeerLink, peer.Append]] = {}
-        self._to_seal: list[Leader] = []  # leaders with staged changes
+        self._with_open_batch: list[Leader] = []  # leaders with staged changes
         # The leaders with an entry in the open commit, and the offsets of these entries.
-        self._sealed: list[tuple[Leader, int]] = []
+        self._new_entries: list[tuple[Leader, int]] = []
         # Shards whose follower becomes the leader when the open commit is durable.
         self._opening: set[int] = set()
         # Shards whose change could not be processed yet. Every tick tries again.
@@ -151,7 +151,9 @@ class Replicator:
         self._stored_view = StoredView()
         self._store_view_s = math.inf  # when to store the view again, after a failed commit
         self.releases = MovedShardDeletions(self, self._on_released)
-        commit.set_hooks(before_seal=self._before_seal, on_failure=self._on_commit_failed)
+        commit.set_hooks(
+            before_batch_close=self._before_batch_close, on_failure=self._on_commit_failed
+        )
 
     # --- For leaders and followers (host.py) ------------------------------------------------------
 
@@ -216,19 +218,19 @@ class Replicator:
             self._repairs.popleft()()
             self._repair_s += self.now_s() - start_s
 
-    def schedule_seal(self, leader: Leader) -> None:
-        self._to_seal.append(leader)
-        # The first leader schedules the commit. This must follow `append`, because `then` seals a
+    def schedule_batch_close(self, leader: Leader) -> None:
+        self._with_open_batch.append(leader)
+        # The first leader schedules the commit. This must follow `append`, because `then` closes a
         # full commit at once.
-        if len(self._to_seal) == 1:
-            self._sealed = []
-            self.commit.then(self._on_commit, self._sealed)
+        if len(self._with_open_batch) == 1:
+            self._new_entries = []
+            self.commit.then(self._on_commit, self._new_entries)
 
     # --- The commit of the broker -----------------------------------------------------------------
 
-    def _before_seal(self) -> None:
-        """Add one entry for each leader with staged changes to the commit that is being sealed."""
-        leaders, self._to_seal = self._to_seal, []
+    def _before_batch_close(self) -> None:
+        """Add one entry for each leader with staged changes to the batch that is being closed."""
+        leaders, self._with_open_batch = self._with_open_batch, []
         if not leaders:
             return
         now_s = self.now_s()
@@ -238,17 +240,17 @@ class Replicator:
         try:
             for leader in leaders:
                 if not leader.is_ended:
-                    self._sealed.append((leader, leader.seal(self.commit.batch, now_s)))
+                    self._new_entries.append((leader, leader.close_batch(self.commit.batch, now_s)))
         finally:
             # The replicas get their entries before the disk may block the loop.
             for link in links:
                 link.flush()
 
-    def _on_commit(self, failure: Mq9Error | None, sealed: list[tuple[Leader, int]]) -> None:
+    def _on_commit(self, failure: Mq9Error | None, new_entries: list[tuple[Leader, int]]) -> None:
         if failure is not None:
             return  # `_on_commit_failed` has ended all leaders.
         now_s = self.now_s()
-        for leader, offset in sealed:
+        for leader, offset in new_entries:
             leader.on_local_commit(offset, now_s)
             if leader.slot not in self.serving:
                 self._serve_if_possible(leader)
@@ -265,7 +267,7 @@ class Replicator:
         )
         only_follows = not self.leaders and not self._opening
         keeps_session = failure.code == "STORAGE_FULL" and only_follows
-        self._to_seal = []
+        self._with_open_batch = []
         self.close()
         if not keeps_session:
             self.session.reregister()
@@ -357,7 +359,7 @@ class Replicator:
         # Staged changes can belong to changes in the memory that stays, so they become an entry
         # instead of being dropped.
         if not leader.commit.is_idle:
-            leader.commit.seal()
+            leader.commit.close_batch()
         leader.on_partition_closed()
 
     def _let_others_lead(self, slot: meta.Slot, reason: str) -> None:
@@ -798,7 +800,7 @@ class Replicator:
 
     @property
     def staged_bytes(self) -> int:
-        """Bytes that are staged, or sealed and not committed. At a limit, clients are not read."""
+        """Bytes that are staged, or closed but not committed. At a limit, clients are not read."""
         return self.commit.staged_bytes + self.uncommitted_bytes
 
     @property
@@ -817,8 +819,8 @@ class Replicator:
         """
         if size_bytes < _FORWARDED_BYTES_MIN:
             return
-        for leader in chain(reversed(self._to_seal), self.leaders.values()):
-            if not leader.commit.is_idle:  # Held changes are not in `_to_seal`.
+        for leader in chain(reversed(self._with_open_batch), self.leaders.values()):
+            if not leader.commit.is_idle:  # Held changes are not in `_with_open_batch`.
                 self._forwarded_bytes += size_bytes
                 leader.commit.then(self._on_forwarded_committed, size_bytes)
                 return

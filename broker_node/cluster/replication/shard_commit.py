@@ -1,6 +1,6 @@
 """Where the partition of a replicated shard stages its changes: a `Commit`, like a GroupCommit.
 
-When the commit of the broker is sealed, everything that is staged here becomes one entry of the
+When the batch of the broker is closed, everything that is staged here becomes one entry of the
 shard. The completions run when all in-sync replicas have stored the entry. They fail when the
 broker stops serving the shard.
 
@@ -15,7 +15,13 @@ from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Final
 
 from broker_node.base.callbacks import ignore_result
-from broker_node.storage.commit import BeforeSeal, CommitStats, Completion, OnFailure, complete
+from broker_node.storage.commit import (
+    BeforeBatchClose,
+    CommitStats,
+    Completion,
+    OnFailure,
+    complete,
+)
 from broker_node.storage.interface import Batch
 from mq9.common.config import limits
 from mq9.errors import Mq9Error, error
@@ -33,21 +39,21 @@ class ShardCommit:
 
     def __init__(self, leader: Leader) -> None:
         self.batch = Batch()
-        self._before_seal: BeforeSeal = ignore_result
+        self._before_batch_close: BeforeBatchClose = ignore_result
         self.is_ended = False
         self._leader = leader
         self._waiting: list[Completion] = []
         self._counted_bytes = 0  # the part of the batch that `Host.uncommitted_bytes` includes
-        # The leader will seal the batch: with the next commit of the broker, unless it is held.
+        # The leader will close the batch: with the next commit of the broker, unless it is held.
         self._is_scheduled = False
         self._is_held = False
 
-    def set_hooks(self, before_seal: BeforeSeal, on_failure: OnFailure) -> None:
+    def set_hooks(self, before_batch_close: BeforeBatchClose, on_failure: OnFailure) -> None:
         """See `Commit.set_hooks`.
 
         `on_failure` is never called: after a failure, the shard gets a new partition instead.
         """
-        self._before_seal = before_seal
+        self._before_batch_close = before_batch_close
 
     @property
     def stats(self) -> CommitStats:
@@ -67,7 +73,7 @@ class ShardCommit:
         self._counted_bytes = size_bytes
         if self._is_scheduled:
             if size_bytes > limits.COMMIT_BYTES_MAX or len(waiting) > _WAITING_MAX:
-                self.seal()
+                self.close_batch()
             elif self._is_held and size_bytes > _HELD_BYTES_MAX:
                 self.release()
         elif self.is_ended:
@@ -77,13 +83,13 @@ class ShardCommit:
             if leader.pending and size_bytes <= _HELD_BYTES_MAX and leader.is_busy():
                 self._is_held = True
             else:
-                leader.host.schedule_seal(leader)
+                leader.host.schedule_batch_close(leader)
 
     def release(self) -> None:
         """Let held changes go into the next commit of the broker."""
         if self._is_held:
             self._is_held = False
-            self._leader.host.schedule_seal(self._leader)
+            self._leader.host.schedule_batch_close(self._leader)
 
     @property
     def is_settled(self) -> bool:
@@ -106,13 +112,13 @@ class ShardCommit:
         return not self._waiting
 
     def atomic(self) -> AbstractContextManager[None]:
-        """See `Commit.atomic`. The batch of the shard is sealed only with that of the broker."""
+        """See `Commit.atomic`. The batch of the shard is closed only with that of the broker."""
         return self._leader.host.commit.atomic()
 
-    def seal(self) -> None:
-        """See `Commit.seal`."""
+    def close_batch(self) -> None:
+        """See `Commit.close_batch`."""
         self.release()
-        self._leader.host.commit.seal()
+        self._leader.host.commit.close_batch()
 
     def have_replicas_space(self) -> bool:
         """See `Commit.have_replicas_space`."""
@@ -133,7 +139,7 @@ class ShardCommit:
 
     def take(self) -> tuple[Batch, list[Completion]]:
         """Return everything that is staged, and start a new batch."""
-        self._before_seal()
+        self._before_batch_close()
         return self._take()
 
     def _take(self) -> tuple[Batch, list[Completion]]:

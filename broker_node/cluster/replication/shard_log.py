@@ -37,7 +37,7 @@ import msgspec
 from broker_node.base.loops import pack_slot_row, stage_entry
 from broker_node.storage.interface import Batch, Changes, Store, Table
 from broker_node.storage.layout import pack_u64, shard_range, slot_range, unpack_u64
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import (
     SHARD_LOG_BYTES_MAX,
@@ -140,7 +140,7 @@ def _size_key(slot: int) -> bytes:
 
 def _read_size(store: Store, slot: int) -> int:
     row = store.get(_SLOT, _size_key(slot))
-    return 1 if row is None else unpack_u64(unseal(_size_key(slot), row))
+    return 1 if row is None else unpack_u64(verified_payload(_size_key(slot), row))
 
 
 def stored_shard(store: Store, slot: int) -> range:
@@ -161,7 +161,7 @@ def stored_epoch(store: Store, slot: int) -> int | None:
     """
     key = slot_range(slot)[0]
     try:
-        row = _decode_slot(unseal(key, store.get(_SLOT, key) or b""))
+        row = _decode_slot(verified_payload(key, store.get(_SLOT, key) or b""))
     except (StorageError, msgspec.MsgspecError):
         return None
     return None if row.needs_snapshot or not row.history else row.history[-1][0]
@@ -274,7 +274,7 @@ class ShardLog:
         self._bytes = 0
 
     def _read_row(self, row: bytes | None) -> SlotRow:
-        return _decode_slot(unseal(self._slot_key, row)) if row else SlotRow()
+        return _decode_slot(verified_payload(self._slot_key, row)) if row else SlotRow()
 
     def _add_entry(self, first: int, last: int, size: int) -> None:
         if last > first:
@@ -349,7 +349,7 @@ class ShardLog:
         """Stage the number of slots in the shard. A missing row means one slot."""
         key = _size_key(self.slot)
         if len(self.shard) > 1:
-            batch.put(_SLOT, key, seal(key, pack_u64(len(self.shard))))
+            batch.put(_SLOT, key, with_checksum(key, pack_u64(len(self.shard))))
         else:
             batch.delete(_SLOT, key)
 
@@ -420,7 +420,7 @@ class ShardLog:
         ):
             for key, row in rows:
                 offset = _LOG.unpack(key)[1]
-                yield offset, _decode_log(unseal(key, row)), len(row)
+                yield offset, _decode_log(verified_payload(key, row)), len(row)
 
     def keys_after(self, offset: int) -> tuple[Keys, int]:
         """Return the keys that the stored entries after `offset` changed, and the last offset.
@@ -473,7 +473,7 @@ class ShardLog:
         size = 0
         for (table, key), value in zip(places, self.store.get_many(places), strict=True):
             if value is not None:
-                unseal(key, value)  # Corrupt records must not reach another broker.
+                verified_payload(key, value)  # Corrupt records must not reach another broker.
             rows.setdefault(int(table), {})[key] = value
             size += len(key) + len(value or b"")
         return size

@@ -29,7 +29,7 @@ from broker_node.cluster.replication.shard_log import (
 from broker_node.cluster.replication.spans import NEXT, digest_of
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import sequence_key, shard_range
-from broker_node.storage.records import unpack_state, unseal
+from broker_node.storage.records import unpack_state, verified_payload
 from mq9.common.config.limits import COPY_BYTES, COPY_ROWS, REPAIR_BYTES_MAX
 from mq9.v1 import peer_pb2 as peer
 
@@ -197,7 +197,7 @@ class SnapshotTransfer:
             ]
         found = self._store.scan(table, self._start, self._stop, COPY_ROWS, bytes_max)
         for key, value in found:
-            unseal(key, value)  # Corrupt records must not reach another broker.
+            verified_payload(key, value)  # Corrupt records must not reach another broker.
         return found
 
     def _pack(self, rows: Rows) -> peer.CopyRows:

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 from broker_node.cluster.replication.shard_log import stored_epoch
 from broker_node.cluster.replication.shard_logs import stored_shards
 from broker_node.storage.interface import Batch, Store, Table
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.errors import StorageError
 from mq9.meta.shards import shard_of, shards_in
 from mq9.v1 import meta_pb2 as meta
@@ -40,9 +40,9 @@ class StoredView:
         self._version = known.version
         if known.config.access != self._access:
             self._access = known.config.access
-            batch.put(Table.META, ACCESS_KEY, seal(ACCESS_KEY, self._access.encode()))
+            batch.put(Table.META, ACCESS_KEY, with_checksum(ACCESS_KEY, self._access.encode()))
         known.config.ClearField("access")
-        batch.put(Table.META, VIEW_KEY, seal(VIEW_KEY, known.SerializeToString()))
+        batch.put(Table.META, VIEW_KEY, with_checksum(VIEW_KEY, known.SerializeToString()))
         return True
 
     def reset(self, store: Store) -> None:
@@ -63,8 +63,8 @@ def load_view(store: Store) -> meta.KnownView | None:
         view, access = store.get_many([(Table.META, VIEW_KEY), (Table.META, ACCESS_KEY)])
         if view is None or access is None:
             return None
-        known = meta.KnownView.FromString(unseal(VIEW_KEY, view))
-        known.config.access = unseal(ACCESS_KEY, access).decode()
+        known = meta.KnownView.FromString(verified_payload(VIEW_KEY, view))
+        known.config.access = verified_payload(ACCESS_KEY, access).decode()
     except (StorageError, DecodeError, UnicodeDecodeError) as failure:
         log.warning("the stored view of the cluster cannot be read: %s", failure)
         return None

@@ -76,9 +76,9 @@ class Stream(Protocol):
 
 
 class _Lane:
-    """Messages that keep their order: the sealed batches, and behind them one open batch."""
+    """Messages that keep their order: the closed batches, and behind them one open batch."""
 
-    __slots__ = ("_count", "_open_bytes", "_sealed", "parts", "queued_bytes", "rows")
+    __slots__ = ("_closed_batches", "_count", "_open_bytes", "parts", "queued_bytes", "rows")
 
     def __init__(self) -> None:
         self.queued_bytes = 0  # not given to the stream yet
@@ -87,7 +87,7 @@ class _Lane:
         self.rows: defaultdict[str, list[msgspec.Struct]] = defaultdict(list)
         self._count = 0  # of messages and rows in the open batch
         self._open_bytes = 0
-        self._sealed: deque[bytes] = deque()  # complete batches
+        self._closed_batches: deque[bytes] = deque()  # complete batches
 
     def add(self, size: int) -> None:
         """Make space for the next message or row in the open batch, and count it."""
@@ -95,17 +95,17 @@ class _Lane:
         if count >= limits.PEER_BATCH_ENVELOPES_MAX or (
             count and self._open_bytes + size > limits.PEER_BATCH_BYTES_MAX
         ):
-            self._seal()
+            self._close_batch()
         self._count += 1
         self._open_bytes += size
         self.queued_bytes += size
 
-    def _seal(self) -> None:
-        """Queue the open batch behind the sealed ones, and begin a new one."""
+    def _close_batch(self) -> None:
+        """Queue the open batch behind the closed ones, and begin a new one."""
         batch = self._take_open_batch()
         # The size of a row was only an upper bound. From here on, the real size counts.
         self.queued_bytes += len(batch)
-        self._sealed.append(batch)
+        self._closed_batches.append(batch)
 
     def _take_open_batch(self) -> bytes:
         """Remove the open batch from the lane, and return it serialized."""
@@ -121,9 +121,9 @@ class _Lane:
 
     def pop(self) -> bytes:
         """Remove and return the oldest batch. The lane must not be empty."""
-        if not self._sealed:
+        if not self._closed_batches:
             return self._take_open_batch()
-        batch = self._sealed.popleft()
+        batch = self._closed_batches.popleft()
         self.queued_bytes -= len(batch)
         return batch
 

@@ -35,7 +35,7 @@ from broker_node.core import (
     ignore_result,
     prepare,
     resolve_name,
-    unseal,
+    verified_payload,
 )
 from broker_node.features.federation.addresses import arriving_header
 from broker_node.features.federation.origins import BATCH, COPY_IN_BATCH
@@ -151,7 +151,7 @@ class Inbox:
         has an intact copy of the corrupt row.
         """
         try:
-            return _marks.decode(unseal(key, value)) if value is not None else Mark()
+            return _marks.decode(verified_payload(key, value)) if value is not None else Mark()
         except StorageError as failure:
             self.partition.on_corruption(failure)
             if self.partition.has_intact_replica():

@@ -24,7 +24,7 @@ from broker_node.core import (
     Transfer,
     pack_u64,
     unpack_u64,
-    unseal,
+    verified_payload,
 )
 from broker_node.features.federation.addresses import check_name, leaving_header
 from broker_node.features.federation.peer import Peer
@@ -108,7 +108,7 @@ class Outbox:
         while rows := self.backend.store.scan(Table.PEER, start, stop, _ROWS):
             for key, value in rows:
                 try:
-                    row = _queues.decode(unseal(key, value))
+                    row = _queues.decode(verified_payload(key, value))
                 except StorageError as failure:
                     if self.is_intact_elsewhere(failure):
                         continue
@@ -168,7 +168,7 @@ class Outbox:
         found = []
         for key, value in rows:
             try:
-                message = _messages.decode(unseal(key, value))
+                message = _messages.decode(verified_payload(key, value))
             except StorageError as failure:
                 if self.is_intact_elsewhere(failure):
                     raise

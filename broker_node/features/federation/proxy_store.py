@@ -13,7 +13,16 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker_node.core import Node, Partition, Table, TaskOpening, Timer, holds, seal, unseal
+from broker_node.core import (
+    Node,
+    Partition,
+    Table,
+    TaskOpening,
+    Timer,
+    holds,
+    verified_payload,
+    with_checksum,
+)
 from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.rows import Kind, proxy_key, ranges
 from mq9.common.base.shares import Shares
@@ -95,7 +104,7 @@ class ProxyStore:
     def _decode(self, key: bytes, row: bytes | None) -> Proxy | None:
         """Decode a row. A corrupt one counts as missing, unless another broker will repair it."""
         try:
-            return None if row is None else _proxies.decode(unseal(key, row))
+            return None if row is None else _proxies.decode(verified_payload(key, row))
         except StorageError as failure:
             self._partition.on_corruption(failure)
             if self._partition.has_intact_replica():
@@ -113,7 +122,7 @@ class ProxyStore:
 
     def put(self, proxy: Proxy) -> None:
         key = proxy_key(self._backend, proxy.node.address, proxy.node.task)
-        row = seal(key, msgspec.msgpack.encode(proxy))
+        row = with_checksum(key, msgspec.msgpack.encode(proxy))
         self._backend.commit.batch.put(Table.PEER, key, row)
         self._charge(key, proxy)
         self._await_commit(key, row)

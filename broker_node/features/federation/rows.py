@@ -32,8 +32,8 @@ from broker_node.core import (
     Table,
     mailbox_id,
     pack_u64,
-    seal,
     slot_of,
+    with_checksum,
 )
 from mq9.access.principal import Author
 from mq9.common.config.limits import SLOTS
@@ -183,7 +183,7 @@ def ranges(slots: Iterable[int] | None, kind: Kind) -> Iterator[tuple[bytes, byt
 
 def stage_row(backend: StorageBackend, key: bytes, value: QueueRow | Waiting | Mark) -> int:
     """Put a row into the open batch. Returns its size."""
-    record = seal(key, msgspec.msgpack.encode(value))
+    record = with_checksum(key, msgspec.msgpack.encode(value))
     backend.commit.batch.put(Table.PEER, key, record)
     return len(key) + len(record)
 

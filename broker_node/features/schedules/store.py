@@ -36,11 +36,11 @@ from broker_node.core import (
     holds,
     mailbox_range,
     pack_u64,
-    seal,
     shard_range,
     slot_range,
     unpack_u64,
-    unseal,
+    verified_payload,
+    with_checksum,
 )
 from mq9.access.principal import Author
 from mq9.common.base.clock import Clock
@@ -273,7 +273,7 @@ class ScheduleStore:
     def message_growth(self, mailbox: Mailbox, name: bytes, message: ScheduledMessage) -> int:
         """How many more bytes the mailbox has with this message for the schedule."""
         key = pack_u64(mailbox.id) + _MESSAGE + name
-        new_row = seal(key, msgspec.msgpack.encode(message))
+        new_row = with_checksum(key, msgspec.msgpack.encode(message))
         old_row = self._row(mailbox.backend, key) or b""
         return len(new_row) - len(old_row)
 
@@ -327,7 +327,7 @@ class ScheduleStore:
         if entry := entry_key(backend, mailbox.id, name, old):
             batch.delete(Table.SCHEDULE, entry)
         if entry := entry_key(backend, mailbox.id, name, new):
-            batch.put(Table.SCHEDULE, entry, seal(entry, b""))
+            batch.put(Table.SCHEDULE, entry, with_checksum(entry, b""))
         if not mailbox.is_state_dirty:
             backend.mark_dirty(mailbox)
         mailbox.after_commit(self._on_committed, mailbox, changed, name, new)
@@ -355,7 +355,7 @@ class ScheduleStore:
             count = self.count(mailbox, account) + (1 if account in new_accounts else -1)
             payloads[_count_key(mailbox, account)] = pack_u64(count) if count > 0 else None
         return {
-            key: None if payload is None else seal(key, payload)
+            key: None if payload is None else with_checksum(key, payload)
             for key, payload in payloads.items()
         }
 
@@ -395,7 +395,7 @@ class ScheduleStore:
             return
         self._on_changed(backend, mailbox_id, name, None)
         with suppress(StorageError):  # Then the entry is deleted when its time has come.
-            schedule = _schedules.decode(unseal(key, row))
+            schedule = _schedules.decode(verified_payload(key, row))
             if entry := entry_key(backend, mailbox_id, name, schedule):
                 backend.commit.batch.delete(Table.SCHEDULE, entry)
 
@@ -426,7 +426,7 @@ class ScheduleStore:
             for key, row in rows:
                 schedule = None
                 with suppress(StorageError):  # A request reports the corruption.
-                    schedule = _schedules.decode(unseal(key, row))
+                    schedule = _schedules.decode(verified_payload(key, row))
                 yield mailbox_id, key[_PREFIX_BYTES:], schedule
 
     def _recount(self, backend: StorageBackend, key: bytes) -> None:
@@ -436,7 +436,7 @@ class ScheduleStore:
         count = 0
         with suppress(StorageError):  # A request reports the corruption.
             row = self._row(backend, key)
-            count = unpack_u64(unseal(key, row)) if row is not None else 0
+            count = unpack_u64(verified_payload(key, row)) if row is not None else 0
         account = key[_PREFIX_BYTES:].decode(errors="replace")
         growth = count - self._counted.pop(key, 0)
         self._places.add(account, growth)
@@ -464,7 +464,7 @@ class ScheduleStore:
         instead if another broker has an intact copy.
         """
         try:
-            return unseal(key, row) if row is not None else None
+            return verified_payload(key, row) if row is not None else None
         except StorageError as failure:
             self._mailboxes.report_corruption(mailbox, failure)
             if self._mailboxes.events.has_intact_replica():

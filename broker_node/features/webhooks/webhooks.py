@@ -43,10 +43,10 @@ from broker_node.core import (
     find_work,
     ignore_result,
     pack_u64,
-    seal,
     shard_range,
     unpack_u64,
-    unseal,
+    verified_payload,
+    with_checksum,
 )
 from broker_node.features.webhooks.calls import WebhookCall, WebhookCalls
 from broker_node.features.webhooks.signature import new_key, secret_of, signed_headers
@@ -191,7 +191,7 @@ class Webhooks(PartitionPart):
         try:
             row = backend.store.get(Table.WEBHOOK, key)
             if row is not None and not self._is_closed:
-                self._add(_Watch(mailbox_id, backend, _webhooks.decode(unseal(key, row))))
+                self._add(_Watch(mailbox_id, backend, _webhooks.decode(verified_payload(key, row))))
         except StorageError as failure:
             self._report(failure)
 
@@ -319,7 +319,7 @@ class Webhooks(PartitionPart):
     @staticmethod
     def _stage(watch: _Watch) -> None:
         key = pack_u64(watch.mailbox_id)
-        row = seal(key, msgspec.msgpack.encode(watch.webhook))
+        row = with_checksum(key, msgspec.msgpack.encode(watch.webhook))
         watch.backend.commit.batch.put(Table.WEBHOOK, key, row)
 
     def _on_changed(self, failure: Mq9Error | None, mailbox: Mailbox) -> None:

@@ -45,7 +45,13 @@ from broker_node.storage.layout import (
     unpack_u64,
     unused_object_key,
 )
-from broker_node.storage.records import MailboxState, MessageHead, seal, unpack_head, unpack_state
+from broker_node.storage.records import (
+    MailboxState,
+    MessageHead,
+    unpack_head,
+    unpack_state,
+    with_checksum,
+)
 from mq9.common.base.clock import Clock
 from mq9.common.config.limits import (
     ARCHIVE_BLOCK_BYTES,
@@ -267,7 +273,7 @@ class Archiver:
         batch = self.backend.commit.batch
         batch.update({Table.MESSAGE: dict.fromkeys(messages)})
         content_key = archive_content_key(mailbox.id, tier, ids[-1])
-        batch.put(Table.ARCHIVE, content_key, seal(content_key, content))
+        batch.put(Table.ARCHIVE, content_key, with_checksum(content_key, content))
         self._new_key = archive_key(mailbox.id, tier, ids[-1])
         block = Block(
             ranges, heads[0].create_ms, heads[-1].create_ms, len(content), digest_of(content)
@@ -278,7 +284,7 @@ class Archiver:
         mailbox.after_commit(self._on_archived, mailbox, len(messages))
         # In the open batch, a deleted row means that a client has deleted the message. So this
         # batch must close now.
-        self.backend.commit.seal()
+        self.backend.commit.close_batch()
 
     def _on_archived(self, failure: Mq9Error | None, mailbox: Mailbox, count: int) -> None:
         self._is_busy = False
@@ -356,7 +362,7 @@ class Archiver:
 
     def stage_block(self, mailbox: Mailbox, key: bytes, block: Block, difference: int = 0) -> None:
         """Stage the row of a block. `difference` is how much the mailbox grows on this disk."""
-        self.backend.commit.batch.put(Table.ARCHIVE, key, seal(key, encode_block(block)))
+        self.backend.commit.batch.put(Table.ARCHIVE, key, with_checksum(key, encode_block(block)))
         mailbox.staged.blocks[key] = block
         mailbox.size_bytes += difference
         if not mailbox.is_state_dirty:
@@ -387,4 +393,4 @@ class Archiver:
         """
         slot = None if self.backend.shard is None else int.from_bytes(row_key[:2])
         key = unused_object_key(slot, self.mailboxes.clock.wall_ms() + UNUSED_OBJECT_S * 1000, url)
-        self.backend.commit.batch.put(Table.ARCHIVE, key, seal(key, b""))
+        self.backend.commit.batch.put(Table.ARCHIVE, key, with_checksum(key, b""))

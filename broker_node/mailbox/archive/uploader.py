@@ -26,7 +26,7 @@ from broker_node.storage.layout import (
     unpack_message_key,
     unused_objects_range,
 )
-from broker_node.storage.records import unpack_state, unseal
+from broker_node.storage.records import unpack_state, verified_payload
 from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError
 
@@ -100,7 +100,7 @@ class Uploader:
         row = self._backend.store.get(Table.ARCHIVE, content_key)
         if row is None:
             return
-        content = unseal(content_key, row)
+        content = verified_payload(content_key, row)
         url = f"{self._objects.url}/{mailbox_id:016x}/{tier}-{last_id}-{digest_of(content).hex()}"
         self.is_busy = True
         self._objects.write(url, content, partial(self._on_uploaded, key, url))

@@ -23,7 +23,7 @@ from broker_node.mailbox.reading.fetch_batch import FetchBatch
 from broker_node.mailbox.reading.group import Group
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, StepRow, step_key, unpack_u64
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.config.limits import FAIR_GAPS_MAX
 
 # A group reaches at least this many at a time, so that the turns of fair keys see most of them.
@@ -34,7 +34,7 @@ def put_continued(mailbox: Mailbox, tier: int, msg_id: int, group: str, *, is_ho
     """Stage the row that marks a continued task, in the atomic block of its message."""
     queue = tier + TIERS if is_holder else tier
     key = step_key(mailbox.id, StepRow.CONTINUED, queue, msg_id)
-    mailbox.backend.commit.batch.put(Table.STEP, key, seal(key, group.encode()))
+    mailbox.backend.commit.batch.put(Table.STEP, key, with_checksum(key, group.encode()))
     mailbox.hints.continued_id = msg_id
 
 
@@ -85,7 +85,7 @@ def _reach(
     rows = mailbox.backend.store.scan(Table.STEP, start, stop, limit)
     for key, row in rows:
         msg_id = unpack_u64(key[-8:])
-        if unseal(key, row) != name or group.has_reached(tier, msg_id):
+        if verified_payload(key, row) != name or group.has_reached(tier, msg_id):
             continue
         low = id_before(mailbox, tier, cursor.last_delivered_id, msg_id)
         if low == cursor.last_delivered_id:  # It is the next message anyway.

@@ -19,7 +19,7 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.snapshots import being_replaced
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, mailbox_range, message_key, pack_u64, tier_range
-from broker_node.storage.records import seal
+from broker_node.storage.records import with_checksum
 from mq9.protocol.headers import lines
 
 NO_KEY: Final = b""  # Takes the place of the digest for a message without a fair key.
@@ -66,7 +66,7 @@ def stage_key(mailbox: Mailbox, tier: int, msg_id: int, digest: bytes) -> None:
     last_ids = last_fair_ids(mailbox) or (0,) * TIERS
     mailbox.hints.fair_ids = (*last_ids[:tier], msg_id, *last_ids[tier + 1 :])
     for key in _row_keys(mailbox, tier, msg_id, digest):
-        mailbox.backend.commit.batch.put(Table.FAIR_KEY, key, seal(key, b""))
+        mailbox.backend.commit.batch.put(Table.FAIR_KEY, key, with_checksum(key, b""))
 
 
 def stage_key_removal(mailbox: Mailbox, tier: int, msg_id: int, digest: bytes) -> None:

@@ -45,7 +45,7 @@ from broker_node.storage.layout import (
     unpack_u64,
 )
 from broker_node.storage.receipts import Range, Receipt
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.base.shares import has_capacity
 from mq9.common.config.limits import (
     FETCH_BYTES_MAX,
@@ -152,7 +152,7 @@ class GroupStore:
         now_ms = self.reader.mailboxes.clock.wall_ms()
         group_rows = store.scan(Table.GROUP, *mailbox_range(mailbox.id), GROUPS_PER_MAILBOX_MAX + 1)
         for row_key, row in group_rows:
-            stored = _group_rows.decode(unseal(row_key, row))
+            stored = _group_rows.decode(verified_payload(row_key, row))
             name = row_key[prefix:].decode()
             group = Group(name, stored.group_id, stored.floors, stored.claimed)
             group.is_start_durable = group.is_loaded = True
@@ -191,7 +191,7 @@ class GroupStore:
         start, stop = acked_range(mailbox.id, group.group_id)
         for key, row in mailbox.backend.store.scan(Table.ACKED, start, stop, _ALL_ROWS):
             _, _, tier, low = unpack_acked_key(key)
-            ranges[tier][low] = unpack_u64(unseal(key, row))
+            ranges[tier][low] = unpack_u64(verified_payload(key, row))
         for tier, low, high in self.recovered_receipts.get((mailbox.id, group.group_id), ()):
             ranges[tier][low] = max(high, ranges[tier].get(low, 0))
         for cursor, tier_ranges in zip(group.tiers, ranges, strict=True):
@@ -288,7 +288,7 @@ class GroupStore:
             for row_key, row in backend.store.scan(
                 Table.GROUP, *mailbox_range(mailbox_id), GROUPS_PER_MAILBOX_MAX + 1
             ):
-                stored = _group_rows.decode(unseal(row_key, row))
+                stored = _group_rows.decode(verified_payload(row_key, row))
                 floors[mailbox_id, stored.group_id] = stored.floors
         for mailbox_id, group_id, tier, low, high in receipts:
             group = mailbox_id, group_id
@@ -296,9 +296,11 @@ class GroupStore:
                 continue
             row_key = acked_key(mailbox_id, group_id, tier, low)
             old = backend.store.get(Table.ACKED, row_key)
-            if old is None or unpack_u64(unseal(row_key, old)) < high:
+            if old is None or unpack_u64(verified_payload(row_key, old)) < high:
                 self.recovered_receipts.setdefault(group, []).append((tier, low, high))
-                backend.commit.batch.put(Table.ACKED, row_key, seal(row_key, pack_u64(high)))
+                backend.commit.batch.put(
+                    Table.ACKED, row_key, with_checksum(row_key, pack_u64(high))
+                )
 
     @staticmethod
     def stage(mailbox: Mailbox, group: Group) -> None:
@@ -321,7 +323,7 @@ class GroupStore:
             batch.delete(Table.ACKED, acked_key(mailbox.id, group.group_id, tier, low))
         for tier, low, high in changes.put:
             row_key = acked_key(mailbox.id, group.group_id, tier, low)
-            batch.put(Table.ACKED, row_key, seal(row_key, pack_u64(high)))
+            batch.put(Table.ACKED, row_key, with_checksum(row_key, pack_u64(high)))
         cls.stage(mailbox, group)
 
     def start_of(self, mailbox: Mailbox, params: FetchParams, *, inclusive: bool) -> int:

@@ -14,7 +14,7 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.writing.staged_rows import Rows, read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import StepRow, pack_u64, unpack_u64
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 
 
 class HeldPlaces:
@@ -32,7 +32,7 @@ class HeldPlaces:
         """Return how many tasks hold a place of this key."""
         key = self._key(digest)
         row = read_row(self._mailbox, Table.STEP, key)
-        return 0 if row is None else unpack_u64(unseal(key, row))
+        return 0 if row is None else unpack_u64(verified_payload(key, row))
 
     def has(self, digest: bytes, task: bytes) -> bool:
         """Whether this task holds a place of this key."""
@@ -51,7 +51,7 @@ class HeldPlaces:
         key = self._key(digest)
         count = self.count(digest) + (1 if is_held else -1)
         rows: Rows = {
-            (Table.STEP, key): seal(key, pack_u64(count)) if count > 0 else None,
-            (Table.STEP, key + task): seal(key + task, b"") if is_held else None,
+            (Table.STEP, key): with_checksum(key, pack_u64(count)) if count > 0 else None,
+            (Table.STEP, key + task): with_checksum(key + task, b"") if is_held else None,
         }
         stage_rows(self._mailbox, rows)

@@ -103,7 +103,7 @@ from broker_node.mailbox.reading.repeated_fetches import (
 from broker_node.mailbox.writing.replaced import end_replaced
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import TIERS, delivery_key, tier_range, unpack_delivery_key
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import (
     ATTEMPTS_KEPT,
@@ -841,7 +841,9 @@ class Leases:
         by_group: dict[int, dict[int, StoredDelivery]] = {}
         for key, row in rows:
             _, group_id, msg_id = unpack_delivery_key(key)
-            by_group.setdefault(group_id, {})[msg_id] = _row_decoder.decode(unseal(key, row))
+            by_group.setdefault(group_id, {})[msg_id] = _row_decoder.decode(
+                verified_payload(key, row)
+            )
         for group in mailbox.groups.values():
             if group.group_id in by_group:
                 self._restore_group(mailbox, group, by_group[group.group_id])
@@ -983,7 +985,7 @@ def _put_row(mailbox: Mailbox, group: Group, msg_id: int, stored: StoredDelivery
     if not mailbox.is_removed:
         key = delivery_key(mailbox.id, group.group_id, msg_id)
         mailbox.backend.commit.batch.put(
-            Table.DELIVERY, key, seal(key, msgspec.msgpack.encode(stored))
+            Table.DELIVERY, key, with_checksum(key, msgspec.msgpack.encode(stored))
         )
 
 

@@ -17,7 +17,7 @@ import msgspec
 from broker_node.mailbox.model import Definition, Mailbox
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import SEQUENCE_BITS, shard_range
-from broker_node.storage.records import unseal
+from broker_node.storage.records import verified_payload
 from mq9.common.config.bounds import internal_bound
 from mq9.errors import StorageError
 
@@ -153,7 +153,7 @@ def _count_needed(partition: Partition, needed: Counter[str]) -> Iterator[int]:
         yield len(rows)
         for key, row in rows:
             with suppress(StorageError):  # One corrupt mailbox must not hide the others.
-                definition = _decode_definition(unseal(key, row))
+                definition = _decode_definition(verified_payload(key, row))
                 if definition.account not in needed:
                     continue
                 mailbox = partition.mailboxes.by_mailbox_id(backend, definition.mailbox)

@@ -62,7 +62,7 @@ from broker_node.storage.layout import (
     unpack_u64,
 )
 from broker_node.storage.purged import read_purged
-from broker_node.storage.records import MailboxState, unpack_state, unseal
+from broker_node.storage.records import MailboxState, unpack_state, verified_payload
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import GROUP_LAG_COUNT_MAX, SLOTS, TURN_S
 from mq9.errors import StorageError
@@ -391,7 +391,7 @@ class LagReporter:
     def _count_task(self, row: Row) -> Iterable[int]:
         """Count the task of one TASK_ORDER row. The result does any further reading."""
         try:
-            state = unseal(*row).decode()
+            state = verified_payload(*row).decode()
         except StorageError as failure:
             self._on_corruption(row[0], failure)
             return ()
@@ -418,7 +418,7 @@ class LagReporter:
         key, counts = task_key(mailbox, task, TaskRow.HEAD), self._sums.task_letters
         with suppress(StorageError):  # The next request for the corrupt task reports it.
             row = self._store.get(Table.TASK, key)
-            letter = _decode_head(unseal(key, row)).letter if row is not None else None
+            letter = _decode_head(verified_payload(key, row)).letter if row is not None else None
             if letter is None:
                 return
             dead = self._definition(letter.address)
@@ -497,7 +497,7 @@ class LagReporter:
             mailbox, name = unpack_u64(key[:8]), key[8:]
             if name != REDRIVE_GROUP:
                 yield from self._count_lag(
-                    mailbox, name.decode(), _decode_group(unseal(*row)), state
+                    mailbox, name.decode(), _decode_group(verified_payload(*row)), state
                 )
                 yield from self._find_dead_letter(key[:8], state.address)
             elif any(state.counts):  # The redrive group has no lag, but its leases count.
@@ -561,12 +561,12 @@ class LagReporter:
         slots = next((each.mailboxes.slots for each in self._partitions()), SLOTS)
         key = mailbox_key(address, slot_of(address, slots))
         row = self._store.get(Table.MAILBOX, key)
-        return _decode_definition(unseal(key, row)) if row is not None else None
+        return _decode_definition(verified_payload(key, row)) if row is not None else None
 
     def _has_archive(self, mailbox: int, address: bytes) -> bool:
         key = mailbox_key(address, mailbox >> SEQUENCE_BITS)
         row = self._store.get(Table.MAILBOX, key)
-        return row is not None and _decode_definition(unseal(key, row)).archive
+        return row is not None and _decode_definition(verified_payload(key, row)).archive
 
     def _on_corruption(self, key: bytes, failure: StorageError) -> None:
         """Note the corruption, and read its mailbox again in the next round.
@@ -638,7 +638,7 @@ class LagReporter:
             mailbox, _, msg_id = unpack_message_key(key)
             row_key = delivery_key(mailbox, group_id, msg_id)
             row = self._store.get(Table.DELIVERY, row_key)
-            stored = None if row is None else _decode_delivery(unseal(row_key, row))
+            stored = None if row is None else _decode_delivery(verified_payload(row_key, row))
             if stored is None or stored.attempts or stored.due_ms <= self._clock.wall_ms():
                 return key
             yield SEEK_ROWS
@@ -649,7 +649,7 @@ class LagReporter:
         key = mailbox_key(lag.address, lag.mailbox >> SEQUENCE_BITS)
         try:
             row = self._store.get(Table.MAILBOX, key)
-            is_public = row is not None and _decode_definition(unseal(key, row)).public
+            is_public = row is not None and _decode_definition(verified_payload(key, row)).public
         except StorageError as failure:
             self._on_corruption(key, failure)
             return ""
@@ -662,7 +662,7 @@ class LagReporter:
         limit = _RANGES_MAX + (GROUP_LAG_COUNT_MAX if group.tags else 0)
         for key, row in self._store.scan(Table.ACKED, *acked_range(mailbox, group.group_id), limit):
             _, _, tier, low = unpack_acked_key(key)
-            ranges[tier].append((low, unpack_u64(unseal(key, row))))
+            ranges[tier].append((low, unpack_u64(verified_payload(key, row))))
         return ranges
 
 

@@ -16,7 +16,7 @@ from broker_node.mailbox.model import Definition
 from broker_node.mailbox.reports.listing import MailboxFilter, Page
 from broker_node.storage.interface import Row, Store, Table
 from broker_node.storage.layout import slot_range
-from broker_node.storage.records import unseal
+from broker_node.storage.records import verified_payload
 from mq9.common.config.bounds import internal_bound
 from mq9.nats.subjects import matches_tokens
 
@@ -44,7 +44,7 @@ def find_matches(
                 address = key[_SLOT_BYTES:]
                 if not matches_tokens(pattern, address.split(b".")) or address in mailboxes.retired:
                     continue
-                definition = _definitions.decode(unseal(key, row))
+                definition = _definitions.decode(verified_payload(key, row))
                 if not _is_listed(definition, address, search):
                     continue
                 has_expired = 0 < definition.expires_ms <= mailboxes.clock.wall_ms()

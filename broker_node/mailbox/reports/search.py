@@ -22,7 +22,7 @@ from broker_node.mailbox.reports.listing import MailboxFilter, Page
 from broker_node.mailbox.reports.patterns import find_matches
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import slot_range, unpack_u64
-from broker_node.storage.records import unpack_state, unseal
+from broker_node.storage.records import unpack_state, verified_payload
 from mq9.common.config.bounds import internal_bound
 
 _CHUNK: Final = internal_bound("mailbox.search.chunk", 128)
@@ -148,7 +148,7 @@ def _describe(partition: Partition, mailbox: Mailbox, having: str) -> dict[str, 
 def _is_match(row: Row, search: MailboxFilter) -> bool:
     """Check the conditions that the row alone decides, to avoid loading every mailbox."""
     if search.task_states:
-        return unseal(*row).decode() in search.task_states
+        return verified_payload(*row).decode() in search.task_states
     return search.has_text(unpack_state(*row).address)
 
 

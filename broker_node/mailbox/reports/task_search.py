@@ -29,7 +29,7 @@ from broker_node.mailbox.tasks.labels import (
 from broker_node.mailbox.tasks.task_store import Labels, Task, TaskHead, task_ids
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import pack_u64, task_order_key, unpack_task_order_key
-from broker_node.storage.records import unseal
+from broker_node.storage.records import verified_payload
 from mq9.common.base.clock import stored_ms
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.features import REPAIRS, TASK_LABELS
@@ -273,7 +273,7 @@ class TaskSearch:
         return [
             (
                 key[len(prefix) :],
-                unpack_task_order_key(key)[1] if unseal(key, row) in states else b"",
+                unpack_task_order_key(key)[1] if verified_payload(key, row) in states else b"",
             )
             for key, row in rows
         ]

@@ -34,7 +34,7 @@ from broker_node.mailbox.writing.transfers import ReplyDone, Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, pin_key, slot_of
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import CONVERSATION_AGENTS_MAX, CONVERSATION_PIN_S
 from mq9.errors import Mq9Error
@@ -263,7 +263,7 @@ class Pins:
         if key in self._staged:
             return self._staged[key]
         row = self._backend.store.get(Table.STEP, key)
-        return _NO_PIN if row is None else _pins.decode(unseal(key, row))
+        return _NO_PIN if row is None else _pins.decode(verified_payload(key, row))
 
     def _stage(self, key: bytes, pin: Pin) -> None:
         """Stage the rows of a pin. A pin without `until_ms` deletes them."""
@@ -273,7 +273,9 @@ class Pins:
         if old.until_ms:
             backend.delete_expiry(old.until_ms, ExpiryKind.PIN, key)
         if pin.until_ms:
-            backend.commit.batch.put(Table.STEP, key, seal(key, msgspec.msgpack.encode(pin)))
+            backend.commit.batch.put(
+                Table.STEP, key, with_checksum(key, msgspec.msgpack.encode(pin))
+            )
             backend.put_expiry(pin.until_ms, ExpiryKind.PIN, key)
         else:
             backend.commit.batch.delete(Table.STEP, key)

@@ -11,7 +11,7 @@ from broker_node.mailbox.tasks.moves import Moves
 from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import mailbox_range, unpack_task_order_key
-from broker_node.storage.records import unseal
+from broker_node.storage.records import verified_payload
 from mq9.common.config.bounds import internal_bound
 from mq9.protocol.task_states import TaskState
 
@@ -41,7 +41,7 @@ async def routed_backlog(
         if not rows:
             return sorted(message_ids, key=message_ids.__getitem__)
         for key, row in rows:
-            if unseal(key, row) != _SUBMITTED:
+            if verified_payload(key, row) != _SUBMITTED:
                 continue
             task = store.find(mailbox, unpack_task_order_key(key)[1])
             # A delayed task has no message yet.

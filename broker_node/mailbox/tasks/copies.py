@@ -23,7 +23,7 @@ from broker_node.mailbox.tasks.notes import DropCopies, Erase
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, ExpiryKind, StepRow, step_key
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.config.limits import RECLAIM_PER_TICK, SCAN_ROW_BYTES
 from mq9.errors import NotFound, NotLoaded
 from mq9.protocol.headers import value, values
@@ -59,7 +59,9 @@ def begin_sweep(mailbox: Mailbox, order: DropCopies, now_ms: int) -> None:
 
 
 def _plan(mailbox: Mailbox, key: bytes, sweep: CopySweep, now_ms: int) -> None:
-    mailbox.backend.commit.batch.put(Table.STEP, key, seal(key, msgspec.msgpack.encode(sweep)))
+    mailbox.backend.commit.batch.put(
+        Table.STEP, key, with_checksum(key, msgspec.msgpack.encode(sweep))
+    )
     mailbox.backend.put_expiry(now_ms + 1, ExpiryKind.SWEEP, key)
 
 
@@ -70,7 +72,7 @@ def continue_sweep(
     row = mailbox.backend.store.get(Table.STEP, key)
     if row is None:
         return 0
-    sweep, work = _decode(unseal(key, row)), 0
+    sweep, work = _decode(verified_payload(key, row)), 0
     with mailbox.backend.commit.atomic():
         try:
             while sweep.tier < TIERS and work < RECLAIM_PER_TICK:

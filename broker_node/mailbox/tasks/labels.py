@@ -28,7 +28,7 @@ from broker_node.mailbox.tasks.task_store import Labels, Task, TaskHead, TaskSto
 from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, StepRow, owner_of_ids, pack_u64, without_owner
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.config.limits import TASK_DEDUP_WINDOW_S
 from mq9.errors import error
 from mq9.protocol.headers import value
@@ -125,7 +125,7 @@ def _tag_keys(mailbox: Mailbox, task: Task, labels: Labels) -> list[bytes]:
 def read_identity(mailbox: Mailbox, key: bytes) -> Identity | None:
     """Return the latest value of an IDENTITY row, durable or not."""
     row = read_row(mailbox, _STEP, key)
-    return None if row is None else _decode(unseal(key, row))
+    return None if row is None else _decode(verified_payload(key, row))
 
 
 def identity_of(mailbox: Mailbox, idempotency_id: bytes) -> Identity | None:
@@ -187,7 +187,7 @@ def add_labels(
     labels = Labels(idempotency_id if has_identity else b"", tags)
     keys = _tag_keys(mailbox, task, labels) if tags else []
     for key in keys:
-        mailbox.backend.commit.batch.put(_STEP, key, seal(key, b""))
+        mailbox.backend.commit.batch.put(_STEP, key, with_checksum(key, b""))
     if has_identity:
         _claim(
             mailbox, _identity_key(mailbox.id, idempotency_id), Identity(task.id, first_id), head
@@ -209,7 +209,7 @@ def add_tags(mailbox: Mailbox, task: Task, tags: Iterable[bytes]) -> None:
     old = head.labels or Labels()
     new = msgspec.structs.replace(old, tags=b",".join([*old.tag_list, *added]))
     for key in _tag_keys(mailbox, task, Labels(tags=b",".join(added))):
-        mailbox.backend.commit.batch.put(_STEP, key, seal(key, b""))
+        mailbox.backend.commit.batch.put(_STEP, key, with_checksum(key, b""))
     size = len(new.tags) - len(old.tags) + _ROW_BYTES * len(added)
     head.relabel(new, size)
     mailbox.resize(size)
@@ -224,7 +224,7 @@ def label_as_freed(mailbox: Mailbox, task: Task, parent: bytes) -> None:
     labels = msgspec.structs.replace(head.labels or Labels(), freed_by=parent)
     head.relabel(labels, 0)
     key = _tag_keys(mailbox, task, labels)[-1]
-    mailbox.backend.commit.batch.put(_STEP, key, seal(key, b""))
+    mailbox.backend.commit.batch.put(_STEP, key, with_checksum(key, b""))
 
 
 def _claim(mailbox: Mailbox, key: bytes, identity: Identity, head: TaskHead) -> None:
@@ -248,7 +248,9 @@ def _precedence(head: TaskHead) -> tuple[bool, int]:
 
 
 def _put(mailbox: Mailbox, key: bytes, identity: Identity | None) -> None:
-    stage_rows(mailbox, {(_STEP, key): None if identity is None else seal(key, _encode(identity))})
+    stage_rows(
+        mailbox, {(_STEP, key): None if identity is None else with_checksum(key, _encode(identity))}
+    )
 
 
 def check_rerun(mailbox: Mailbox, task: Task) -> None:

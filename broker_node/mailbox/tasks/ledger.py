@@ -25,7 +25,7 @@ from broker_node.mailbox.model import Mailbox, TaskOpening
 from broker_node.mailbox.writing.staged_rows import Rows, read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, StepRow, pack_u64, unpack_u64
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error, error
 
@@ -73,11 +73,11 @@ def _key(mailbox: Mailbox, kind: StepRow, rest: bytes = b"") -> bytes:
 
 def _read(mailbox: Mailbox, key: bytes) -> bytes:
     row = read_row(mailbox, Table.STEP, key)
-    return b"" if row is None else unseal(key, row)
+    return b"" if row is None else verified_payload(key, row)
 
 
 def _row(key: bytes, value: bytes | None) -> Rows:
-    return {(Table.STEP, key): None if value is None else seal(key, value)}
+    return {(Table.STEP, key): None if value is None else with_checksum(key, value)}
 
 
 # --- Entries --------------------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from broker_node.mailbox.tasks.steps import has_object, read_steps
 from broker_node.mailbox.tasks.task_store import Task, TaskStore
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import StepRow, TaskRow, step_key, task_key
-from broker_node.storage.records import seal
+from broker_node.storage.records import with_checksum
 from mq9.common.config.features import CONVERSATIONS
 from mq9.common.config.limits import PACK_BYTES_MAX, STEP_PAGE_MAX
 from mq9.errors import StorageError
@@ -111,7 +111,7 @@ def _replace(
     saved = len(value) - len(packed)
     if saved > 0:
         key = task_key(mailbox.id, task.id, kind)
-        mailbox.backend.commit.batch.put(Table.TASK, key, seal(key, packed))
+        mailbox.backend.commit.batch.put(Table.TASK, key, with_checksum(key, packed))
         task.head.count_packed(kind, saved)
         mailbox.resize(-saved)
 
@@ -124,8 +124,10 @@ def _replace_steps(
         step_key(mailbox.id, StepRow.STEP, log.id, number)
         for number in range(first, first + len(steps))
     ]
-    row = seal(keys[-1], pack_steps(steps, dictionary))
-    saved = sum(len(seal(key, step)) for key, step in zip(keys, steps, strict=True)) - len(row)
+    row = with_checksum(keys[-1], pack_steps(steps, dictionary))
+    saved = sum(len(with_checksum(key, step)) for key, step in zip(keys, steps, strict=True)) - len(
+        row
+    )
     if saved > 0:
         mailbox.backend.commit.batch.update(
             {Table.STEP: dict.fromkeys(keys[:-1]) | {keys[-1]: row}}

@@ -19,7 +19,7 @@ from broker_node.mailbox.tasks.waits import Waits
 from broker_node.mailbox.writing.staged_rows import Rows, read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import StepRow, pack_u64, step_key, unpack_u64
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.config.limits import (
     STEP_PAGE_BYTES,
     STEP_PAGE_MAX,
@@ -45,7 +45,7 @@ def find_signal(mailbox: Mailbox, task: Task, digest: int) -> int:
         return 0
     key = step_key(mailbox.id, StepRow.SIGNAL_ID, task.head.log.id, digest)
     row = read_row(mailbox, Table.STEP, key)
-    return 0 if row is None else unpack_u64(unseal(key, row))
+    return 0 if row is None else unpack_u64(verified_payload(key, row))
 
 
 def read_signals(mailbox: Mailbox, log: StepLog, after: int) -> list[tuple[int, Signal]]:
@@ -55,7 +55,7 @@ def read_signals(mailbox: Mailbox, log: StepLog, after: int) -> list[tuple[int, 
     if after >= log.signals:
         return []
     rows = mailbox.backend.store.scan(Table.STEP, start, stop, STEP_PAGE_MAX, STEP_PAGE_BYTES)
-    return [(unpack_u64(key[-8:]), _decode(unseal(key, row))) for key, row in rows]
+    return [(unpack_u64(key[-8:]), _decode(verified_payload(key, row))) for key, row in rows]
 
 
 def latest_signals(mailbox: Mailbox, task: Task) -> list[Signal]:
@@ -68,7 +68,7 @@ def latest_signals(mailbox: Mailbox, task: Task) -> list[Signal]:
         key = step_key(mailbox.id, StepRow.SIGNAL, log.id, number)
         row = read_row(mailbox, Table.STEP, key)
         if row is not None:
-            signals.append(_decode(unseal(key, row)))
+            signals.append(_decode(verified_payload(key, row)))
     return signals
 
 
@@ -84,7 +84,7 @@ def free_signals(mailbox: Mailbox, log: StepLog, numbers: list[int], ids_end_ms:
             continue
         rows[Table.STEP, key] = None
         mailbox.resize(-len(row))
-        if digest := _decode(unseal(key, row)).digest:
+        if digest := _decode(verified_payload(key, row)).digest:
             expire_signal_id(mailbox, log, digest, ids_end_ms)
     log.freed_signals += len(rows)
     stage_rows(mailbox, rows)
@@ -119,10 +119,10 @@ class Signals:
         log = task.head.ensure_log()
         log.signals += 1
         key = step_key(mailbox.id, StepRow.SIGNAL, log.id, log.signals)
-        rows: Rows = {(Table.STEP, key): seal(key, msgspec.msgpack.encode(signal))}
+        rows: Rows = {(Table.STEP, key): with_checksum(key, msgspec.msgpack.encode(signal))}
         if signal.digest:
             id_key = step_key(mailbox.id, StepRow.SIGNAL_ID, log.id, signal.digest)
-            rows[Table.STEP, id_key] = seal(id_key, pack_u64(log.signals))
+            rows[Table.STEP, id_key] = with_checksum(id_key, pack_u64(log.signals))
         size_bytes = sum([len(row or b"") for row in rows.values()])
         log.size_bytes += size_bytes
         mailbox.resize(size_bytes)

@@ -21,7 +21,7 @@ from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import StepRow, step_key, unpack_u64
 from broker_node.storage.object_rows import ObjectLink, step_link_key
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.base.clock import Clock, shown_ms, stored_ms
 from mq9.common.config.features import JOURNALS, KEPT_ERRORS, REPAIRS, RESUMED_TASKS
 from mq9.common.config.limits import (
@@ -189,7 +189,7 @@ class Steps:
             if step.kind == "subtask" and self._mailboxes.owner.feature_level >= RESUMED_TASKS:
                 step.round = log.round
             key = step_key(mailbox.id, StepRow.STEP, log.id, step.number)
-            row = seal(key, _encode(step))
+            row = with_checksum(key, _encode(step))
             batch.put(Table.STEP, key, row)
             mailbox.resize(len(row))
             log.size_bytes += len(row)
@@ -259,7 +259,7 @@ def _steps_in(mailbox: Mailbox, task: bytes, rows: list[Row], after: int) -> Ite
         raise _missing_step()
     dictionary: bytes | None = None
     for key, row in rows:
-        value, number = unseal(key, row), unpack_u64(key[-8:])
+        value, number = verified_payload(key, row), unpack_u64(key[-8:])
         steps = [value]
         if is_pack(value):
             dictionary = dictionary or TaskStore.dictionary(mailbox, task)

@@ -50,7 +50,7 @@ from broker_node.mailbox.tasks.tree import Node, latest_node, node_of, own_node,
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import StepRow, TaskRow, step_key
-from broker_node.storage.records import seal
+from broker_node.storage.records import with_checksum
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.features import STEPS
 from mq9.common.config.limits import SUBTASK_CHECK_S, SUBTASK_DEPTH_MAX, SUBTASKS_MAX
@@ -361,7 +361,7 @@ class Subtasks:
         key = step_key(mailbox.id, StepRow.SUBTASK, 0, task.head.opening.node)
         batch = mailbox.backend.commit.batch
         if task.head.state is TaskState.SUBMITTED:
-            batch.put(Table.STEP, key, seal(key, b""))
+            batch.put(Table.STEP, key, with_checksum(key, b""))
         else:
             batch.delete(Table.STEP, key)
 

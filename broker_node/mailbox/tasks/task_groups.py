@@ -36,7 +36,7 @@ from broker_node.mailbox.writing.unused import count_unused
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, TaskGroupRow, pack_u64, task_key
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.features import GROUP_QUESTIONS, STEPS
 from mq9.common.config.limits import RECLAIM_PER_TICK, TASK_DEDUP_WINDOW_S
@@ -178,14 +178,16 @@ class TaskGroups:
         if until <= after:
             return []
         rows = mailbox.backend.store.scan(Table.TASK_GROUP, start, stop, until - after)
-        return [_ends.decode(unseal(key, row)) for key, row in rows]
+        return [_ends.decode(verified_payload(key, row)) for key, row in rows]
 
     @staticmethod
     def is_void(mailbox: Mailbox, group: bytes, end: End, position: int) -> bool:
         """Whether a durable retry has followed this end."""
         key = task_key(mailbox.id, group, TaskGroupRow.MEMBER, end.index)
         row = mailbox.backend.store.get(Table.TASK_GROUP, key)
-        return row is not None and position < _members.decode(unseal(key, row)).void_before
+        return (
+            row is not None and position < _members.decode(verified_payload(key, row)).void_before
+        )
 
     @staticmethod
     def read_questions(
@@ -198,7 +200,8 @@ class TaskGroups:
             return []
         rows = mailbox.backend.store.scan(Table.TASK_GROUP, start, stop, limit)
         return [
-            (int.from_bytes(key[-8:]), _questions.decode(unseal(key, row))) for key, row in rows
+            (int.from_bytes(key[-8:]), _questions.decode(verified_payload(key, row)))
+            for key, row in rows
         ]
 
     def find_member(self, mailbox: Mailbox, group: bytes, index: int) -> Member | None:
@@ -217,7 +220,7 @@ class TaskGroups:
             )
         key = task_key(mailbox.id, group, TaskGroupRow.MEMBER, index)
         row = read_row(mailbox, Table.TASK_GROUP, key)
-        return None if row is None else _members.decode(unseal(key, row))
+        return None if row is None else _members.decode(verified_payload(key, row))
 
     def _head_of(self, mailbox: Mailbox, task: Task) -> GroupHead | None:
         """Return the group of a task. If it is gone or corrupt, the task continues without it."""
@@ -245,7 +248,7 @@ class TaskGroups:
         name_key = task_key(mailbox.id, name, TaskGroupRow.NAME)
         row = read_row(mailbox, Table.TASK_GROUP, name_key) if name else None
         if row is not None:
-            group = unseal(name_key, row)
+            group = verified_payload(name_key, row)
             known = self.get(mailbox, group).count
             if known != count:
                 reason = f"the task group with this mq9-msg-id has {known} tasks, and not {count}"
@@ -257,7 +260,7 @@ class TaskGroups:
         group = new_secret()
         listed = count if self._lists_questions else 0
         head = GroupHead(count, name, listed=listed, account=counted_account)
-        rows: Rows = {(Table.TASK_GROUP, name_key): seal(name_key, group)} if name else {}
+        rows: Rows = {(Table.TASK_GROUP, name_key): with_checksum(name_key, group)} if name else {}
         with mailbox.backend.commit.atomic():
             mailbox.resize(_HEAD_BYTES)
             _count_if_empty(mailbox, head, 1)
@@ -286,7 +289,7 @@ class TaskGroups:
         """Stage the place of a new task, in the atomic block of its first event."""
         key = task_key(mailbox.id, group, TaskGroupRow.MEMBER, index)
         mailbox.resize(_MEMBER_BYTES)
-        stage_rows(mailbox, {(Table.TASK_GROUP, key): seal(key, _encode(member))})
+        stage_rows(mailbox, {(Table.TASK_GROUP, key): with_checksum(key, _encode(member))})
 
     def cancel(self, mailbox: Mailbox, group: bytes, reason: str, done: Done) -> None:
         """Cancel the open tasks of a group: the first ones at once, the others in `on_due`."""
@@ -324,7 +327,7 @@ class TaskGroups:
             task.head.list_question(head.questions)
             key = task_key(mailbox.id, group, TaskGroupRow.QUESTION, head.questions)
             question = Question(task.head.index, task.id, member.generation)
-            rows[Table.TASK_GROUP, key] = seal(key, _encode(question))
+            rows[Table.TASK_GROUP, key] = with_checksum(key, _encode(question))
 
         family = task.head.family
         if family is not None and task.head.has_ended:
@@ -355,7 +358,7 @@ class TaskGroups:
         head.of_subtasks += 1
         family.listed[node] = head.questions
         table, key = _subtask_question_row(mailbox, task, head.questions)
-        row = seal(key, _encode(Question(task.head.index, task.id, 0, node)))
+        row = with_checksum(key, _encode(Question(task.head.index, task.id, 0, node)))
         self._put(mailbox, group, head, {(table, key): row}, head.due_ms)
         mailbox.backend.commit.then(self._on_news, mailbox, group)
 
@@ -405,7 +408,9 @@ class TaskGroups:
             rows |= self._void_end(mailbox, head, task)
         if state in ENDED:
             key = task_key(mailbox.id, group, TaskGroupRow.END, head.end_rows)
-            rows[Table.TASK_GROUP, key] = seal(key, _encode(End(task.head.index, task.id, state)))
+            rows[Table.TASK_GROUP, key] = with_checksum(
+                key, _encode(End(task.head.index, task.id, state))
+            )
             head.ends += 1
         self._stage(mailbox, group, head, rows)
         if state in ENDED or task.head.question:
@@ -434,7 +439,7 @@ class TaskGroups:
         head.reruns += 1
         mailbox.resize(_END_BYTES)
         key = task_key(mailbox.id, task.head.task_group, TaskGroupRow.MEMBER, task.head.index)
-        return {(Table.TASK_GROUP, key): seal(key, _encode(member))}
+        return {(Table.TASK_GROUP, key): with_checksum(key, _encode(member))}
 
     def on_evicted(self, mailbox: Mailbox, task: Task) -> None:
         """Count an evicted member, in an atomic block."""
@@ -565,7 +570,7 @@ class TaskGroups:
         stop = task_key(mailbox.id, group, TaskGroupRow.END)
         for key, row in mailbox.backend.store.scan(Table.TASK_GROUP, start, stop, limit):
             try:
-                member = _members.decode(unseal(key, row))
+                member = _members.decode(verified_payload(key, row))
             except StorageError as failure:
                 self._writer.mailboxes.report_corruption(mailbox, failure)
                 member = None
@@ -607,7 +612,7 @@ class TaskGroups:
             backend.put_expiry(due_ms, ExpiryKind.TASK_GROUP, target)
         head.due_ms = due_ms
         key = task_key(mailbox.id, group, TaskGroupRow.HEAD)
-        rows[Table.TASK_GROUP, key] = seal(key, _encode(head))
+        rows[Table.TASK_GROUP, key] = with_checksum(key, _encode(head))
         stage_rows(mailbox, rows)
 
 
@@ -644,4 +649,4 @@ def _count_if_empty(mailbox: Mailbox, head: GroupHead, sign: int) -> None:
 def _read_head(mailbox: Mailbox, group: bytes) -> GroupHead | None:
     key = task_key(mailbox.id, group, TaskGroupRow.HEAD)
     row = read_row(mailbox, Table.TASK_GROUP, key)
-    return None if row is None else _heads.decode(unseal(key, row))
+    return None if row is None else _heads.decode(verified_payload(key, row))

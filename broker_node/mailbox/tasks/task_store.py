@@ -61,7 +61,7 @@ from broker_node.storage.layout import (
     without_owner,
 )
 from broker_node.storage.object_rows import ObjectLink, ObjectRow, link_key
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.features import EVICTED_TASKS
 from mq9.common.config.limits import (
@@ -914,7 +914,7 @@ def latest_row(mailbox: Mailbox, task: bytes, kind: TaskRow, number: int) -> byt
     """Return the latest value from `put_row`, durable or not; empty if there is none."""
     key = task_key(mailbox.id, task, kind, number)
     row = read_row(mailbox, _TASK, key)
-    return b"" if row is None else unseal(key, row)
+    return b"" if row is None else verified_payload(key, row)
 
 
 def put_row(mailbox: Mailbox, task: Task, kind: TaskRow, number: int, value: bytes) -> None:
@@ -923,7 +923,7 @@ def put_row(mailbox: Mailbox, task: Task, kind: TaskRow, number: int, value: byt
     The caller has an atomic block, and then stages the task.
     """
     key = task_key(mailbox.id, task.id, kind, number)
-    row = seal(key, value) if value else None
+    row = with_checksum(key, value) if value else None
     size = len(row or b"") - len(read_row(mailbox, _TASK, key) or b"")
     task.head.extra_size += size
     mailbox.resize(size)
@@ -1040,7 +1040,7 @@ class TaskStore:
         """Read the durable head from the store, bypassing the cache."""
         key = task_key(mailbox.id, task, _HEAD)
         row = mailbox.backend.store.get(_TASK, key)
-        return None if row is None else _heads.decode(unseal(key, row))
+        return None if row is None else _heads.decode(verified_payload(key, row))
 
     @staticmethod
     def read_json(mailbox: Mailbox, task: bytes, kind: TaskRow) -> msgspec.Raw | None:
@@ -1049,7 +1049,7 @@ class TaskStore:
         row = mailbox.backend.store.get(_TASK, key)
         if row is None:
             return None
-        value = unseal(key, row)
+        value = verified_payload(key, row)
         if is_pack(value):
             dictionary = b"" if kind is _RESULT else TaskStore.dictionary(mailbox, task)
             value = unpack(value, dictionary)
@@ -1075,7 +1075,8 @@ class TaskStore:
         stop = task_key(mailbox.id, task, _EVENT, until + 1)
         rows = mailbox.backend.store.scan(_TASK, start, stop, limit, budget)
         return [
-            (int.from_bytes(key[-8:], "big"), _events.decode(unseal(key, row))) for key, row in rows
+            (int.from_bytes(key[-8:], "big"), _events.decode(verified_payload(key, row)))
+            for key, row in rows
         ]
 
     @staticmethod
@@ -1145,7 +1146,7 @@ class TaskStore:
                 self._schedule(mailbox, task)
 
         key = task.head_key = task.head_key or task_key(mailbox.id, task.id, _HEAD)
-        mailbox.backend.commit.batch.put(_TASK, key, seal(key, _encode(head)))
+        mailbox.backend.commit.batch.put(_TASK, key, with_checksum(key, _encode(head)))
         mailbox.resize(head.size - size_before)
         self._await_commit(mailbox, task)
         if event is not None and (head.family or head.opening.ancestors):
@@ -1178,7 +1179,7 @@ class TaskStore:
 
         commit = mailbox.backend.commit
         key = task.head_key or task_key(mailbox.id, task.id, _HEAD)
-        commit.batch.put(_TASK, key, seal(key, _encode(head)))
+        commit.batch.put(_TASK, key, with_checksum(key, _encode(head)))
         if not task.staged:
             self._remember(mailbox, task)
         if commit.batch.bytes_staged > _LAZY_BYTES_MAX:
@@ -1331,10 +1332,10 @@ class TaskStore:
         head.apply_event(event, previous, now_ms)
 
         key = task_key(mailbox.id, task.id, _EVENT, head.generation)
-        row = seal(key, _encode(event))
+        row = with_checksum(key, _encode(event))
         head.size += len(row)
         batch.put(_TASK, key, row)
-        batch.put(_ORDER, task.order_key, seal(task.order_key, state.encode()))
+        batch.put(_ORDER, task.order_key, with_checksum(task.order_key, state.encode()))
         if head.generation > TASK_EVENTS_MAX:
             self._delete_oldest_event(mailbox, task)
 
@@ -1359,7 +1360,7 @@ class TaskStore:
         """Replace the result, the snapshot or the output. Returns the new size."""
         key, batch = task_key(mailbox.id, task.id, kind), mailbox.backend.commit.batch
         if value:
-            batch.put(_TASK, key, seal(key, value))
+            batch.put(_TASK, key, with_checksum(key, value))
         else:
             batch.delete(_TASK, key)
         return len(value)

@@ -17,7 +17,7 @@ from broker_node.mailbox.tasks.task_store import OWN_NODE, TaskHead, TaskStore, 
 from broker_node.mailbox.tasks.wait_terms import PAUSED
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TaskRow, task_key
-from broker_node.storage.records import unseal
+from broker_node.storage.records import verified_payload
 from mq9.common.base.clock import Clock
 from mq9.common.config.limits import TREE_PAGE_BYTES, TREE_TIMES_KEPT
 from mq9.policy.checks import Action, Check
@@ -141,7 +141,7 @@ def read_nodes(mailbox: Mailbox, task: bytes, after: int, limit: int) -> list[No
     start = task_key(mailbox.id, task, TaskRow.NODE, after + 1)
     stop = task_key(mailbox.id, task, TaskRow.NODE + 1)
     rows = mailbox.backend.store.scan(Table.TASK, start, stop, limit, TREE_PAGE_BYTES)
-    return [_nodes.decode(unseal(key, row)) for key, row in rows]
+    return [_nodes.decode(verified_payload(key, row)) for key, row in rows]
 
 
 def own_node(mailbox: Mailbox, task: bytes, head: TaskHead) -> Node:

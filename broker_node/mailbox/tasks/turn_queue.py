@@ -22,7 +22,7 @@ from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskStore
 from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import StepRow, pack_u64
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.base.clock import Clock
 from mq9.common.config.limits import OPEN_TURNS_MAX
 from mq9.errors import error
@@ -161,9 +161,9 @@ def _key(mailbox: Mailbox, task: Task, *, is_sealed: bool) -> bytes:
 
 def _read(mailbox: Mailbox, key: bytes) -> OpenTurns:
     row = read_row(mailbox, Table.STEP, key)
-    return OpenTurns() if row is None else _decode(unseal(key, row))
+    return OpenTurns() if row is None else _decode(verified_payload(key, row))
 
 
 def _write(mailbox: Mailbox, key: bytes, turns: OpenTurns) -> None:
-    row = seal(key, msgspec.msgpack.encode(turns)) if turns.tasks else None
+    row = with_checksum(key, msgspec.msgpack.encode(turns)) if turns.tasks else None
     stage_rows(mailbox, {(Table.STEP, key): row})

@@ -46,7 +46,12 @@ from broker_node.storage.layout import (
     pack_u64,
     unpack_delayed_key,
 )
-from broker_node.storage.records import pack_message, seal, unpack_message, unseal
+from broker_node.storage.records import (
+    pack_message,
+    unpack_message,
+    verified_payload,
+    with_checksum,
+)
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.features import DEBOUNCE
 from mq9.errors import Mq9Error, StorageError, error
@@ -223,7 +228,7 @@ class DelayQueue:
         """Return the row of a delay id, even if it is not durable yet, or None."""
         key = delay_id_key(mailbox.id, delay_id)
         row = read_row(mailbox, Table.DELAY_ID, key)
-        return None if row is None else _delays.decode(unseal(key, row))
+        return None if row is None else _delays.decode(verified_payload(key, row))
 
     def find(self, mailbox: Mailbox, delay_id: int) -> DelayRow:
         """Like `lookup`, but raise MESSAGE_NOT_FOUND in place of returning None."""
@@ -444,7 +449,9 @@ def _id_row(mailbox: Mailbox, delay_id: int, delay: DelayRow | None) -> Rows:
     """Return the change that writes a DELAY_ID row, or deletes it if `delay` is None."""
     key = delay_id_key(mailbox.id, delay_id)
     return {
-        (Table.DELAY_ID, key): None if delay is None else seal(key, msgspec.msgpack.encode(delay))
+        (Table.DELAY_ID, key): None
+        if delay is None
+        else with_checksum(key, msgspec.msgpack.encode(delay))
     }
 
 

@@ -34,7 +34,7 @@ from broker_node.storage.layout import (
     message_key,
     unpack_compaction_value,
 )
-from broker_node.storage.records import MessageHead, unpack_message, unseal
+from broker_node.storage.records import MessageHead, unpack_message, verified_payload
 from mq9.errors import Mq9Error, error
 from mq9.protocol.headers import task_in
 
@@ -132,7 +132,10 @@ class MessageDeleter:
         if key and key not in mailbox.staged.keys:
             key_row_key = compaction_key(mailbox.id, key)
             row = mailbox.backend.store.get(Table.KEY, key_row_key)
-            if row is not None and unpack_compaction_value(unseal(key_row_key, row))[1] == msg_id:
+            if (
+                row is not None
+                and unpack_compaction_value(verified_payload(key_row_key, row))[1] == msg_id
+            ):
                 batch.delete(Table.KEY, key_row_key)
         mailbox.counts[tier] -= 1
         mailbox.size_bytes -= size

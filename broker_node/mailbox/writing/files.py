@@ -54,7 +54,7 @@ from broker_node.storage.object_rows import (
     message_link_key,
     part_key,
 )
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.base.clock import Clock
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import (
@@ -442,12 +442,12 @@ def _read(backend: StorageBackend, key: bytes) -> bytes | None:
     """Return the latest payload of a row, even if it is not durable yet. Raises DATA_DAMAGED."""
     staged = backend.staged_objects.get(key)
     row = backend.store.get(Table.OBJECT, key) if staged is None else staged[0]
-    return None if row is None else unseal(key, row)
+    return None if row is None else verified_payload(key, row)
 
 
 def _write(backend: StorageBackend, key: bytes, payload: bytes | None) -> None:
     """Stage a row, or its removal for None. `_read` sees the change before it is durable."""
-    row = None if payload is None else seal(key, payload)
+    row = None if payload is None else with_checksum(key, payload)
     if row is None:
         backend.commit.batch.delete(Table.OBJECT, key)
     else:

@@ -50,7 +50,7 @@ from broker_node.storage.layout import (
     start_in_ids_key,
     without_owner,
 )
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.base.clock import Clock
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.features import DELAY_IDS, OWNED_IDS, SLOT_IDS
@@ -261,7 +261,7 @@ class IdempotencyIds:
             scope = ids_scope(mailbox.slot) if is_by_slot else backend.ids_scope
             row = self._row_in_scope(backend, source, scope, backend.ids_kind)
         backend.latest_id_row = None  # It may be another object for the same key.
-        for end, msg_id, until_ms, _ in ENTRY.iter_unpack(unseal(*stored)):
+        for end, msg_id, until_ms, _ in ENTRY.iter_unpack(verified_payload(*stored)):
             self._stage(mailbox, row, bytes((end,)), msg_id, until_ms)
 
     def move(self, backend: StorageBackend, key: bytes) -> int:
@@ -316,7 +316,7 @@ class IdempotencyIds:
             if not row.entries:
                 batch.delete(_IDS, row.key)
                 continue
-            batch.put(_IDS, row.key, seal(row.key, b"".join(row.entries.values())))
+            batch.put(_IDS, row.key, with_checksum(row.key, b"".join(row.entries.values())))
             if row.until_ms > row.expiry_ms:
                 # The time is not rounded, so that new EXPIRY rows are adjacent, on the same page.
                 row.expiry_ms = row.until_ms + _EXPIRY_STEP_MS
@@ -331,7 +331,7 @@ class IdempotencyIds:
         if row_key in backend.staged_id_rows:
             return  # The store does not have the newest entries yet.
         row = backend.store.get(Table.IDS, row_key)  # None: it was deleted with its mailbox
-        if row is None or last_end_ms(unseal(row_key, row)) <= self._clock.wall_ms():
+        if row is None or last_end_ms(verified_payload(row_key, row)) <= self._clock.wall_ms():
             backend.commit.batch.delete(Table.IDS, row_key)
             backend.recent_id_rows.pop(row_key, None)
 
@@ -376,7 +376,9 @@ class IdempotencyIds:
             now_ms = self._clock.wall_ms()
             row.entries = {
                 mailbox_id << 8 | end: _pack_entry(end, msg_id, until_ms, mailbox_id)
-                for end, msg_id, until_ms, mailbox_id in ENTRY.iter_unpack(unseal(key, stored))
+                for end, msg_id, until_ms, mailbox_id in ENTRY.iter_unpack(
+                    verified_payload(key, stored)
+                )
                 if until_ms > now_ms
             }
             _cache(backend, row)

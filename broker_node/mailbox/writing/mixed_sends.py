@@ -136,7 +136,7 @@ class MixedSends:
         backend.commit.then(self._on_stored, mailboxes, msg_ids, now_ms, part, done)
         # `then` counts the whole part as one change, so limit the size of the batch here.
         if len(backend.commit.batch.tables[_MESSAGE]) > ROWS_MAX:
-            backend.commit.seal()
+            backend.commit.close_batch()
         return len(part)
 
     def _stage_others(

@@ -29,7 +29,7 @@ from broker_node.storage.layout import (
     shared_ids_key,
     without_owner,
 )
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.base.clock import Clock
 
 _ENTRY: Final = struct.Struct(">BqQ")  # the last character of the id, msg_id, until_ms
@@ -83,14 +83,16 @@ class OlderIds:
             shared_key = shared_ids_key(mailbox.id, candidate[:-1])
             shared_row = store.get(Table.DEDUP, shared_key)
             if shared_row is not None:
-                for end, msg_id, until_ms in _ENTRY.iter_unpack(unseal(shared_key, shared_row)):
+                for end, msg_id, until_ms in _ENTRY.iter_unpack(
+                    verified_payload(shared_key, shared_row)
+                ):
                     if end == candidate[-1] and until_ms > now_ms:
                         return msg_id, False
 
             single_key = dedup_key(mailbox.id, candidate)
             single_row = store.get(Table.DEDUP, single_key)
             if single_row is not None:
-                msg_id, until_ms = _SINGLE.unpack(unseal(single_key, single_row))
+                msg_id, until_ms = _SINGLE.unpack(verified_payload(single_key, single_row))
                 if until_ms > now_ms:
                     return msg_id, False
         return None
@@ -103,7 +105,7 @@ class OlderIds:
         batch = backend.commit.batch
         for end, msg_id, until_ms, mailbox in entries:
             row_key = dedup_key(mailbox, start + bytes((end,)))
-            batch.put(Table.DEDUP, row_key, seal(row_key, _SINGLE.pack(msg_id, until_ms)))
+            batch.put(Table.DEDUP, row_key, with_checksum(row_key, _SINGLE.pack(msg_id, until_ms)))
             backend.put_expiry(until_ms, ExpiryKind.DEDUP, row_key)
 
     def expire(self, backend: StorageBackend, row_key: bytes) -> None:
@@ -112,6 +114,6 @@ class OlderIds:
         if row is None:
             return
         entry_format = _ENTRY if is_shared_ids(row_key) else _SINGLE
-        entries = entry_format.iter_unpack(unseal(row_key, row))
+        entries = entry_format.iter_unpack(verified_payload(row_key, row))
         if max(until_ms for *_, until_ms in entries) <= self._clock.wall_ms():
             backend.commit.batch.delete(Table.DEDUP, row_key)

@@ -20,7 +20,7 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, StepRow, step_key
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.config.features import EVICTED_TASKS
 from mq9.common.config.limits import TASK_DEDUP_WINDOW_S
 from mq9.protocol.headers import task_in, without_idempotency_id
@@ -46,7 +46,7 @@ def _key(mailbox: Mailbox, msg_id: int) -> bytes:
 
 def _read(mailbox: Mailbox, key: bytes) -> Block:
     row = read_row(mailbox, Table.STEP, key)
-    return Block() if row is None else _blocks.decode(unseal(key, row))
+    return Block() if row is None else _blocks.decode(verified_payload(key, row))
 
 
 def remember_task(
@@ -67,7 +67,7 @@ def remember_task(
     if until_ms > block.until_ms:
         block.until_ms = until_ms + _EXPIRY_STEP_MS
         mailbox.backend.put_expiry(block.until_ms, ExpiryKind.OPENED, key)
-    stage_rows(mailbox, {(Table.STEP, key): seal(key, msgspec.msgpack.encode(block))})
+    stage_rows(mailbox, {(Table.STEP, key): with_checksum(key, msgspec.msgpack.encode(block))})
 
 
 def remembered_task(mailbox: Mailbox, msg_id: int) -> bytes:

@@ -46,7 +46,7 @@ from broker_node.storage.layout import (
     unpack_expiry_key,
     unpack_u64,
 )
-from broker_node.storage.records import MessageHead, unpack_head, unseal
+from broker_node.storage.records import MessageHead, unpack_head, verified_payload
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import RECLAIM_PER_TICK
 from mq9.errors import Mq9Error, StorageError
@@ -296,7 +296,7 @@ class Reclaimer:
             rows_read += 1
             try:
                 # A corrupt key may name any message, so verify it before anything is deleted.
-                unseal(row_key, row)
+                verified_payload(row_key, row)
                 _, kind, key = unpack_expiry_key(row_key)
                 if key[:8] in self.spared_ids:
                     continue
@@ -404,7 +404,7 @@ class Reclaimer:
             if trash_key in self.spared_ids:
                 continue
             try:
-                unseal(trash_key, row)
+                verified_payload(trash_key, row)
             except StorageError as failure:
                 self._report_corruption(failure)
                 continue

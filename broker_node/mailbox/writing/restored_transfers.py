@@ -17,7 +17,7 @@ from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import StorageBackend, Transfer
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import Direction, slot_range, unpack_transfer_key
-from broker_node.storage.records import unseal
+from broker_node.storage.records import verified_payload
 from mq9.common.config.limits import COPY_BYTES, COPY_ROWS
 from mq9.errors import Mq9Error, StorageError
 
@@ -60,7 +60,7 @@ class RestoredTransfers:
     def _store_row(self, key: bytes, value: bytes) -> None:
         try:
             if unpack_transfer_key(key)[1] == Direction.OUT:
-                self._store(self._backend, _transfers.decode(unseal(key, value)))
+                self._store(self._backend, _transfers.decode(verified_payload(key, value)))
         except StorageError as failure:
             # The cause is corrupt data and not a bug, so a traceback would not help.
             log.error(  # noqa: TRY400

@@ -11,7 +11,7 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.storage.interface import Table
 from mq9.errors import Mq9Error
 
-Rows = dict[tuple[Table, bytes], bytes | None]  # sealed values; None deletes the row
+Rows = dict[tuple[Table, bytes], bytes | None]  # with checksums; None deletes the row
 
 
 def read_row(mailbox: Mailbox, table: Table, key: bytes) -> bytes | None:

@@ -72,7 +72,7 @@ from broker_node.storage.layout import (
     without_owner,
 )
 from broker_node.storage.object_rows import ObjectLink, message_link_key
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.access.principal import Principal
 from mq9.common.base.shares import Shares
 from mq9.common.config.features import OWNED_IDS, TRANSFERS
@@ -353,12 +353,12 @@ class Transfers:
 
         batch = backend.commit.batch
         out_key = pair.key(queue.last)
-        batch.put(Table.TRANSFER, out_key, seal(out_key, msgspec.msgpack.encode(transfer)))
+        batch.put(Table.TRANSFER, out_key, with_checksum(out_key, msgspec.msgpack.encode(transfer)))
         last_out_key = pair.key(0, Direction.LAST_OUT)
         last_out = pack_u64(queue.last)
         if queue.stream:
             last_out += pack_u64(queue.stream)
-        batch.put(Table.TRANSFER, last_out_key, seal(last_out_key, last_out))
+        batch.put(Table.TRANSFER, last_out_key, with_checksum(last_out_key, last_out))
         backend.commit.then(self._on_staged, queue, queue.last)
 
     def stage_later(self, offer: Offer) -> bool:
@@ -670,7 +670,7 @@ class Transfers:
             # The lowest bit is set because the stream 0 means durable mailboxes.
             stream = (secrets.randbits(63) | 1) if pair.backend.is_memory else 0
         else:
-            value = unseal(row_key, row)
+            value = verified_payload(row_key, row)
             stored_last, stream = unpack_u64(value[:8]), int.from_bytes(value[8:])
             start, stop = pair.key(0), pair.key(stored_last + 1)
             out_keys = store.keys(Table.TRANSFER, start, stop, TRANSFERS_WAITING_MAX)
@@ -720,7 +720,7 @@ class Transfers:
         for row_key, row in rows:
             try:
                 _, _, _, number = unpack_transfer_key(row_key)
-                transfers.append((number, msgspec.Raw(unseal(row_key, row))))
+                transfers.append((number, msgspec.Raw(verified_payload(row_key, row))))
             except StorageError as failure:
                 if self._is_intact_elsewhere(failure):
                     self._retry_later(queue, failure)
@@ -821,7 +821,9 @@ class Transfers:
                 last = number
             if last > last_before:
                 self._last_in[row_key] = last
-                backend.commit.batch.put(Table.TRANSFER, row_key, seal(row_key, pack_u64(last)))
+                backend.commit.batch.put(
+                    Table.TRANSFER, row_key, with_checksum(row_key, pack_u64(last))
+                )
             backend.commit.then(self._on_stored, row_key, problem, done)
 
     def _read_last_in(self, backend: StorageBackend, row_key: bytes) -> int:
@@ -830,7 +832,7 @@ class Transfers:
         if last is None:
             row = backend.store.get(Table.TRANSFER, row_key)
             last = self._last_in[row_key] = (
-                unpack_u64(unseal(row_key, row)) if row is not None else 0
+                unpack_u64(verified_payload(row_key, row)) if row is not None else 0
             )
         return last
 

@@ -15,7 +15,7 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TaskGroupRow, task_key, task_range
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from mq9.errors import StorageError
 
 
@@ -48,7 +48,7 @@ def count_unused(
         return
     key, old = _key(mailbox, account), unused_of(mailbox, account)
     new = UnusedCounts(old.size + size, old.uploads + uploads, old.task_groups + task_groups)
-    row = seal(key, msgspec.msgpack.encode(new)) if new.size > 0 else None
+    row = with_checksum(key, msgspec.msgpack.encode(new)) if new.size > 0 else None
     stage_rows(mailbox, {(Table.TASK_GROUP, key): row})
 
 
@@ -67,7 +67,7 @@ def _key(mailbox: Mailbox, account: str) -> bytes:
 
 def _decode(key: bytes, row: bytes | None) -> UnusedCounts:
     try:
-        return UnusedCounts() if row is None else _rows.decode(unseal(key, row))
+        return UnusedCounts() if row is None else _rows.decode(verified_payload(key, row))
     except StorageError:
         # Corruption must not fail a change in its middle. The user may merely store more.
         return UnusedCounts()

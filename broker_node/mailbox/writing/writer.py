@@ -51,7 +51,13 @@ from broker_node.storage.layout import (
     message_key,
     unpack_compaction_value,
 )
-from broker_node.storage.records import LONG_HEADER, pack_message, seal, unpack_message, unseal
+from broker_node.storage.records import (
+    LONG_HEADER,
+    pack_message,
+    unpack_message,
+    verified_payload,
+    with_checksum,
+)
 from mq9.common.config.features import FAIR_KEYS
 from mq9.common.config.limits import COMMIT_OPS_MAX, TASK_DEDUP_WINDOW_S
 from mq9.errors import Mq9Error, error
@@ -74,7 +80,7 @@ BurstDone = Callable[[Mq9Error | None, int, list[Publish]], None]
 # What `on_committed` needs about a message with a key: (key, msg_id, the message that it replaces).
 _KeyChange = tuple[bytes, int, MessageRef | None]
 DELAYED_ID: Final = -1  # stands for the msg_id of a delayed message, which gets one when it is due
-ROWS_MAX: Final = COMMIT_OPS_MAX // 4  # a burst seals the open batch above this many messages
+ROWS_MAX: Final = COMMIT_OPS_MAX // 4  # a burst closes the open batch above this many messages
 _MESSAGE: Final = Table.MESSAGE  # reading a member of an enum is slow
 # Passed as the replaced message of size 0, this makes `check_capacity` count bytes but no new
 # message.
@@ -235,7 +241,7 @@ class MessageWriter:
                 backend.mark_dirty(mailbox)
             mailbox.after_commit(self._on_burst_stored, mailbox, first_id, burst, done)
             if len(rows) > ROWS_MAX:
-                commit.seal()
+                commit.close_batch()
         return count
 
     def _stage_ids(
@@ -320,7 +326,7 @@ class MessageWriter:
             if count:
                 mailbox.after_commit(self._on_burst_stored, mailbox, first_id, burst[:count], done)
                 if len(commit.batch.tables[_MESSAGE]) > ROWS_MAX:
-                    commit.seal()
+                    commit.close_batch()
         return count
 
     def _stage_if_new(
@@ -395,7 +401,7 @@ class MessageWriter:
             mailbox.backend.put_expiry(message.expires_ms, ExpiryKind.MESSAGE, row_key)
         if message.key:
             row = compaction_key(mailbox.id, message.key)
-            batch.put(Table.KEY, row, seal(row, compaction_value(tier, msg_id)))
+            batch.put(Table.KEY, row, with_checksum(row, compaction_value(tier, msg_id)))
             mailbox.staged.keys[message.key] = KeyedMessage(
                 MessageRef(tier, msg_id, size, message.expires_ms),
                 message,
@@ -663,7 +669,7 @@ class MessageWriter:
         row = store.get(Table.KEY, row_key)
         if row is None:
             return None
-        tier, msg_id = unpack_compaction_value(unseal(row_key, row))
+        tier, msg_id = unpack_compaction_value(verified_payload(row_key, row))
         message_row_key = message_key(mailbox.id, tier, msg_id)
         record = store.get(Table.MESSAGE, message_row_key)
         if record is None:

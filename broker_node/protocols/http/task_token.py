@@ -32,10 +32,10 @@ from broker_node.core import (
     Table,
     id_in,
     read_row,
-    seal,
     stage_rows,
     step_key,
-    unseal,
+    verified_payload,
+    with_checksum,
 )
 from mq9.access.principal import Author
 from mq9.common.config.features import TASK_TOKENS
@@ -107,7 +107,9 @@ def handle(request: Request) -> None:
     )
     if _cipher_of(mailbox) is None:
         key = _row_key(mailbox)
-        stage_rows(mailbox, {(Table.STEP, key): seal(key, secrets.token_bytes(_KEY_BYTES))})
+        stage_rows(
+            mailbox, {(Table.STEP, key): with_checksum(key, secrets.token_bytes(_KEY_BYTES))}
+        )
     partition.run_after_commit(
         mailbox, partial(_respond_with_token, request, mailbox, permit), request.fail
     )
@@ -156,7 +158,7 @@ def _row_key(mailbox: Mailbox) -> bytes:
 def _cipher_of(mailbox: Mailbox) -> AESGCM | None:
     key = _row_key(mailbox)
     row = read_row(mailbox, Table.STEP, key)
-    return None if row is None else AESGCM(unseal(key, row))
+    return None if row is None else AESGCM(verified_payload(key, row))
 
 
 def _to_base64(data: bytes) -> str:

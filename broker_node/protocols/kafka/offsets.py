@@ -24,11 +24,11 @@ from broker_node.core import (
     TenantItems,
     ignore_result,
     pack_u64,
-    seal,
     slots_of,
     unpack_u64,
-    unseal,
+    verified_payload,
     wait,
+    with_checksum,
 )
 from broker_node.protocols.kafka.offset_keys import (
     kafka_group_key,
@@ -108,7 +108,7 @@ class StoredOffsets:
             rows = self._store.get_many((Table.KAFKA_OFFSET, key) for key in keys)
             for place, key, row in zip(places, keys, rows, strict=True):
                 if row is not None:
-                    found[place] = _offsets.decode(unseal(key, row))
+                    found[place] = _offsets.decode(verified_payload(key, row))
         return found
 
     def all(self) -> dict[Place, Offset]:
@@ -129,7 +129,7 @@ class StoredOffsets:
             Table.KAFKA_OFFSET, *start_stop, KAFKA_OFFSETS_PER_GROUP_MAX
         ):
             topic, number = unpack_kafka_offset_key(key)
-            offsets[topic.decode(), number] = _offsets.decode(unseal(key, row))
+            offsets[topic.decode(), number] = _offsets.decode(verified_payload(key, row))
         return offsets
 
     async def commit(self, offsets: Mapping[Place, Offset]) -> None:
@@ -141,7 +141,9 @@ class StoredOffsets:
         for place, offset in offsets.items():
             key = self._key(place)
             row = msgspec.structs.replace(offset, day=self._today())
-            commit.batch.put(Table.KAFKA_OFFSET, key, seal(key, msgspec.msgpack.encode(row)))
+            commit.batch.put(
+                Table.KAFKA_OFFSET, key, with_checksum(key, msgspec.msgpack.encode(row))
+            )
         await wait(commit.then)
 
     def keep(self) -> None:
@@ -200,7 +202,7 @@ class StoredOffsets:
         for key, row in self._store.scan(
             Table.KAFKA_OFFSET, *kafka_use_range(self._slot), KAFKA_GROUPS_PER_SLOT_MAX
         ):
-            yield _unpack_use(unseal(key, row)).payer
+            yield _unpack_use(verified_payload(key, row)).payer
 
     def _today(self) -> int:
         return self._partition.clock.wall_ms() // _DAY_MS
@@ -221,7 +223,7 @@ class StoredOffsets:
             return False
         key = self._key_of_use(b"")
         row = self._store.get(Table.KAFKA_OFFSET, key)
-        if row is None or _unpack_use(unseal(key, row)).day >= self._today():
+        if row is None or _unpack_use(verified_payload(key, row)).day >= self._today():
             return False
         return not self._places(b"") <= self._places(self._user)
 
@@ -242,11 +244,13 @@ class StoredOffsets:
             payer = _digest(self._account)
             is_due = may_create
         else:
-            day, payer = _unpack_use(unseal(key, row))
+            day, payer = _unpack_use(verified_payload(key, row))
             is_due = day < today
         if is_due:
             use = _pack_use(_Use(today, payer))
-            self._partition.durable.commit.batch.put(Table.KAFKA_OFFSET, key, seal(key, use))
+            self._partition.durable.commit.batch.put(
+                Table.KAFKA_OFFSET, key, with_checksum(key, use)
+            )
         return is_due
 
 
@@ -272,7 +276,7 @@ def delete_unused(partition: Partition, slot: int) -> None:
     for use_key, row in durable.store.scan(
         Table.KAFKA_OFFSET, *kafka_use_range(slot), KAFKA_GROUPS_PER_SLOT_MAX
     ):
-        if _unpack_use(unseal(use_key, row)).day >= oldest_day:
+        if _unpack_use(verified_payload(use_key, row)).day >= oldest_day:
             continue
         _delete(partition, [*_offset_keys(partition, use_key), use_key], ignore_result)
 

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from broker_node.core import Partition, Table, ignore_result, seal, unseal
+from broker_node.core import Partition, Table, ignore_result, verified_payload, with_checksum
 from broker_node.protocols.kafka.groups import Group, GroupName, Member, MemberOwner
 from broker_node.protocols.kafka.offset_keys import kafka_members_key, kafka_members_range
 from mq9.common.config.limits import KAFKA_MEMBERS_MAX
@@ -66,7 +66,7 @@ def store_members(slot: int, name: GroupName, group: Group) -> None:
         now_ms, group.kind, group.protocol, group.generation, group.is_stable, members
     )
     key, commit = kafka_members_key(slot, *name), group.partition.durable.commit
-    commit.batch.put(Table.KAFKA_OFFSET, key, seal(key, msgspec.msgpack.encode(row)))
+    commit.batch.put(Table.KAFKA_OFFSET, key, with_checksum(key, msgspec.msgpack.encode(row)))
     commit.then(ignore_result)
 
 
@@ -77,7 +77,7 @@ def take_members(slot: int, name: GroupName, group: Group) -> None:
     if row is None:
         return
     _delete(partition, key)
-    stored = _groups.decode(unseal(key, row))
+    stored = _groups.decode(verified_payload(key, row))
     alive = stored.alive(partition.clock.wall_ms())
     if not alive:
         return
@@ -101,7 +101,7 @@ def delete_abandoned(partition: Partition, slot: int) -> None:
     """Delete the rows of a slot for which no member has come within its session."""
     store = partition.durable.store
     for key, row in store.scan(Table.KAFKA_OFFSET, *kafka_members_range(slot), KAFKA_MEMBERS_MAX):
-        if not _groups.decode(unseal(key, row)).alive(partition.clock.wall_ms()):
+        if not _groups.decode(verified_payload(key, row)).alive(partition.clock.wall_ms()):
             _delete(partition, key)
 
 

@@ -35,14 +35,16 @@ class _Entry(NamedTuple):
 
 
 class LaggingLeader(StubLeader):
-    """As on a real leader, an entry is sealed, then in the store, and only then committed."""
+    """As on a real leader, an entry is made, then in the store, and only then committed."""
 
     pending_bytes = 0
 
     def __init__(self, broker: LaggingBroker, shard: range) -> None:
         super().__init__(shard.start, ShardCommit(self), shard=shard)
         self.host = SimpleNamespace(
-            commit=broker.broker.commit, uncommitted_bytes=0, schedule_seal=self._schedule_seal
+            commit=broker.broker.commit,
+            uncommitted_bytes=0,
+            schedule_batch_close=self._schedule_batch_close,
         )
         self.view = SimpleNamespace(isr=())
         self.replicas: dict[str, object] = {}
@@ -58,10 +60,10 @@ class LaggingLeader(StubLeader):
         delay_s = self._cluster.random.uniform(0, seconds)
         self._cluster.loop.call_later(delay_s, lambda: self.commit.is_ended or step())
 
-    def _schedule_seal(self, _: object) -> None:
-        self._within(_DISK_S_MAX, self._seal)
+    def _schedule_batch_close(self, _: object) -> None:
+        self._within(_DISK_S_MAX, self._close_batch)
 
-    def _seal(self) -> None:
+    def _close_batch(self) -> None:
         batch, waiting = self.commit.take()
         self.pending.append(_Entry(batch, Batch(), waiting))
         self._unwritten.append(self.pending[-1])

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from broker_node.core import seal, unseal
+from broker_node.core import verified_payload, with_checksum
 from broker_node.features.federation.rows import Kind, NewKeys, queue_key, sibling_key
 from broker_node.storage.interface import Batch, Table
 from mq9.testing.broker import InProcessClient
@@ -70,8 +70,10 @@ def test_critical_messages_keep_their_order_in_an_upgrade(
     if has_old_rows:
         batch = Batch()
         for key, value in store.scan(Table.PEER, b"", b"\xff", 9):
-            fields = msgspec.msgpack.decode(unseal(key, value))[: 4 if key[2] == Kind.QUEUE else 9]
-            batch.put(Table.PEER, key, seal(key, msgspec.msgpack.encode(fields)))
+            fields = msgspec.msgpack.decode(verified_payload(key, value))[
+                : 4 if key[2] == Kind.QUEUE else 9
+            ]
+            batch.put(Table.PEER, key, with_checksum(key, msgspec.msgpack.encode(fields)))
         store.commit(batch)
     upgraded = make_site("us", "eu", store=store)
     send(upgraded, "B")

@@ -192,7 +192,7 @@ def test_dead_letter_during_archiving(
     for _ in range(turns):
         broker.loop.turn()
     if is_next_commit:
-        broker.broker.commit.seal()
+        broker.broker.commit.close_batch()
     client.publish("MSG.ACK.box", {"group_name": "g", "msg_ids": [1], "outcome": "dead"})
     broker.archive()
     assert _ids(client.command("MSG.QUERY.box")) == [2, 3, 4]

@@ -11,7 +11,7 @@ from broker_node.mailbox.writing.idempotency import ENTRIES_MAX, ENTRY, split_en
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import dedup_key, mailbox_id, pack_u64, shared_ids_key, unpack_u64
 from broker_node.storage.memory_store import MemoryStore
-from broker_node.storage.records import seal
+from broker_node.storage.records import with_checksum
 from mq9.common.config.limits import SLOTS
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 
@@ -144,7 +144,7 @@ def test_rows_of_earlier_releases_are_valid(broker: InProcessBroker) -> None:
             struct.pack(">BqQBqQ", ord("2"), 8, until_ms, ord("3"), 9, until_ms),
         ),
     ):
-        batch.put(Table.DEDUP, row_key, seal(row_key, content))
+        batch.put(Table.DEDUP, row_key, with_checksum(row_key, content))
     store.commit(batch)
     broker.restart()
     client = broker.client()

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.lmdb_store import LmdbStore
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import verified_payload, with_checksum
 from broker_node.storage.timekeeper import _ROW, TIME_KEY, SavedTime
 from tests.storage.stored_directories import FIXTURES, needs_this_machine, unpack
 from tests.support.server import ServerProcess
@@ -52,13 +52,15 @@ def settings(name: str, directory: Path) -> dict[str, Any]:
 def _set_downtime(data_dir: Path, downtime_s: int) -> None:
     """The rest of the age of the data becomes a correction of the clock, so that nothing expires with the date of the test."""
     with closing(LmdbStore(data_dir, sync=False, ballast_bytes=0)) as store:
-        saved = SavedTime(*_ROW.unpack_from(unseal(TIME_KEY, store.get(Table.META, TIME_KEY))))
+        saved = SavedTime(
+            *_ROW.unpack_from(verified_payload(TIME_KEY, store.get(Table.META, TIME_KEY)))
+        )
         shift_ms = round((time.time() - downtime_s) * 1000) - saved.time_ms
         batch = Batch()
         batch.put(
             Table.META,
             TIME_KEY,
-            seal(TIME_KEY, saved._replace(shift_ms=shift_ms, boot_id=bytes(16)).pack()),
+            with_checksum(TIME_KEY, saved._replace(shift_ms=shift_ms, boot_id=bytes(16)).pack()),
         )
         store.commit(batch)
 

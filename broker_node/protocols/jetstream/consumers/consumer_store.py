@@ -21,7 +21,7 @@ from typing import Final
 
 import msgspec
 
-from broker_node.core import StorageBackend, Table, seal, unseal
+from broker_node.core import StorageBackend, Table, verified_payload, with_checksum
 from broker_node.protocols.jetstream.consumers.consumer_config import ConsumerConfig
 from broker_node.protocols.jetstream.consumers.unacked import Delivered, Unacked
 from mq9.access.principal import Author
@@ -73,7 +73,9 @@ class ConsumerStore:
     def head(self, name: str) -> Head | None:
         key = self._head_key(name)
         row = self._store.get(Table.CONSUMER, key)
-        return None if row is None else msgspec.msgpack.decode(unseal(key, row), type=Head)
+        return (
+            None if row is None else msgspec.msgpack.decode(verified_payload(key, row), type=Head)
+        )
 
     def _head_key(self, name: str) -> bytes:
         """Return the key of a consumer's `Head`.
@@ -96,7 +98,7 @@ class ConsumerStore:
         """Read the position of a consumer, and its unfinished messages."""
         key = _POSITION.pack(self._id, _Kind.POSITION, number)
         row = self._store.get(Table.CONSUMER, key) or b""  # A missing row counts as corrupt.
-        after, consumer_seq, *settled = msgspec.msgpack.decode(unseal(key, row))
+        after, consumer_seq, *settled = msgspec.msgpack.decode(verified_payload(key, row))
         unacked = Unacked(after)
         unacked.consumer_seq = consumer_seq
         if settled:  # Older rows lack these fields.
@@ -108,7 +110,9 @@ class ConsumerStore:
             return now_s + (time_ms - now_ms) / 1000 if time_ms else inf
 
         for key, value in self._store.scan(Table.CONSUMER, *self._delivered_range(number), _ALL):
-            consumer_seq, deliveries, due_ms, *sent_ms = msgspec.msgpack.decode(unseal(key, value))
+            consumer_seq, deliveries, due_ms, *sent_ms = msgspec.msgpack.decode(
+                verified_payload(key, value)
+            )
             _, _, _, seq = _DELIVERED.unpack(key)
             wait_s = config.ack_wait_s(deliveries)
             due_s = monotonic_s(due_ms)
@@ -140,14 +144,14 @@ class ConsumerStore:
         if head is None:
             self.commit.batch.delete(Table.CONSUMER, key)
         else:
-            self.commit.batch.put(Table.CONSUMER, key, seal(key, _encode(head)))
+            self.commit.batch.put(Table.CONSUMER, key, with_checksum(key, _encode(head)))
 
     def stage_state(self, number: int, unacked: Unacked, changed: set[int]) -> None:
         """Stage the position, and the rows of the changed messages. Finished ones lose theirs."""
         batch = self.commit.batch
         key = _POSITION.pack(self._id, _Kind.POSITION, number)
         position = unacked.saved, unacked.consumer_seq, *unacked.settled
-        batch.put(Table.CONSUMER, key, seal(key, _encode(position)))
+        batch.put(Table.CONSUMER, key, with_checksum(key, _encode(position)))
         now_s, now_ms = self._clock.monotonic_s(), self._clock.wall_ms()
         for seq in changed:
             key = _DELIVERED.pack(self._id, _Kind.DELIVERED, number, seq)
@@ -160,7 +164,7 @@ class ConsumerStore:
             if message.sent_s != inf:
                 sent_ms = now_ms + round((message.sent_s - now_s) * 1000)
             row = seq + message.offset, message.deliveries, due_ms, sent_ms
-            batch.put(Table.CONSUMER, key, seal(key, _encode(row)))
+            batch.put(Table.CONSUMER, key, with_checksum(key, _encode(row)))
 
     def stage_cleanup(self, number: int, limit: int) -> bool:
         """Delete up to `limit` rows of a consumer that is removed.

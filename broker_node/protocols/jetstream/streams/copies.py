@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from broker_node.core import STREAM_PREFIX, Activity, Table, Timer, seal, unseal
+from broker_node.core import STREAM_PREFIX, Activity, Table, Timer, verified_payload, with_checksum
 from broker_node.protocols.jetstream.streams.config import (
     SECOND_NS,
     Source,
@@ -85,7 +85,7 @@ def stored_positions(stream: Stream) -> list[tuple[bytes, int, int]]:
         key = copy_position_key(stream.mailbox.id, digest)
         row = stream.writer.store.get(Table.SUBJECT, key)
         if row is not None:
-            created_ms, position = PAIR.unpack(unseal(key, row))
+            created_ms, position = PAIR.unpack(verified_payload(key, row))
             positions.append((digest, created_ms, position))
     return positions
 
@@ -95,7 +95,7 @@ def stage_position(stream: Stream, digest: bytes, created_ms: int, position: int
     # A digest from an archive can have any length.
     key = copy_position_key(stream.mailbox.id, digest[-_DIGEST_BYTES:].rjust(_DIGEST_BYTES))
     stream.mailbox.backend.commit.batch.put(
-        Table.SUBJECT, key, seal(key, PAIR.pack(created_ms, position))
+        Table.SUBJECT, key, with_checksum(key, PAIR.pack(created_ms, position))
     )
 
 
@@ -271,7 +271,9 @@ class Copier:
             start_seq = source.opt_start_seq or 0
             if start_seq and store.get(Table.SUBJECT, self._again_key) is not None:
                 start_seq = 0
-            created_ms, position = (0, 0) if row is None else PAIR.unpack(unseal(self._key, row))
+            created_ms, position = (
+                (0, 0) if row is None else PAIR.unpack(verified_payload(self._key, row))
+            )
         except Mq9Error as failure:
             self._retry(failure)
             return

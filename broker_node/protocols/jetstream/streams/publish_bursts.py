@@ -74,7 +74,7 @@ def store(stream: Stream, burst: list[Publish], done: Stored) -> int:
         else:
             change.commit(on_stored)
         if len(commit.batch.tables[Table.MESSAGE]) > ROWS_MAX:
-            commit.seal()
+            commit.close_batch()
     if config.max_age:
         stream.trimmer.watch_age()
     return count

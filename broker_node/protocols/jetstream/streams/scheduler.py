@@ -32,8 +32,8 @@ from broker_node.core import (
     Timer,
     admit,
     ignore_result,
-    seal,
-    unseal,
+    verified_payload,
+    with_checksum,
 )
 from broker_node.protocols.jetstream.streams.config import RESTORING, timestamp
 from broker_node.protocols.jetstream.streams.drafts import Publication
@@ -146,7 +146,9 @@ class Scheduler:
             rows = writer.store.scan(
                 Table.SUBJECT, self._key(left.start), self._key(left.stop), STREAM_STEP_ROWS
             )
-        stored = {int.from_bytes(key[-8:]): _decode(unseal(key, row)) for key, row in rows}
+        stored = {
+            int.from_bytes(key[-8:]): _decode(verified_payload(key, row)) for key, row in rows
+        }
         for seq in stored.keys() - writer.removed.keys():
             self._keep(seq, stored[seq])
         may_have_more = len(rows) == STREAM_STEP_ROWS
@@ -277,7 +279,7 @@ class Scheduler:
     def stored_due_ms(self, seq: int) -> int:
         """The next time of a schedule; 0 if the message is none."""
         row = self._stream.writer.store.get(Table.SUBJECT, self._key(seq))
-        return 0 if row is None else _decode(unseal(self._key(seq), row)).due_ms
+        return 0 if row is None else _decode(verified_payload(self._key(seq), row)).due_ms
 
     def restore(self, seq: int, options: Options, due_ms: int, author: Author | None) -> None:
         """Stage a schedule from an archive.
@@ -323,7 +325,7 @@ class Scheduler:
         self._keep(seq, schedule)
         key = self._key(seq)
         self._stream.mailbox.backend.commit.batch.put(
-            Table.SUBJECT, key, seal(key, msgspec.msgpack.encode(schedule))
+            Table.SUBJECT, key, with_checksum(key, msgspec.msgpack.encode(schedule))
         )
 
     def _delete(self, seq: int) -> None:

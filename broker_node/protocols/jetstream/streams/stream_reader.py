@@ -19,7 +19,7 @@ from collections.abc import Callable, Generator, Iterator
 from itertools import chain, islice, repeat, takewhile, zip_longest
 from typing import Final, NamedTuple
 
-from broker_node.core import Table, holds, message_key, tier_range, unseal
+from broker_node.core import Table, holds, message_key, tier_range, verified_payload
 from broker_node.core.streams import read_heads, read_messages
 from broker_node.protocols.jetstream.streams.stream_keys import subject_head_key, subject_key
 from broker_node.protocols.jetstream.streams.stream_writer import (
@@ -353,8 +353,8 @@ class StreamReader:
         )
         keys = [row[0] for row in rows]
         pairs = read_heads(keys, [row[1] for row in rows])
-        # `read_heads` stops at a corrupt row, for which `unseal` raises the error.
-        pairs += [PAIR.unpack(unseal(*row)) for row in rows[len(pairs) :]]
+        # `read_heads` stops at a corrupt row, for which `verified_payload` raises the error.
+        pairs += [PAIR.unpack(verified_payload(*row)) for row in rows[len(pairs) :]]
         heads = dict(zip([key[_SUBJECT_AT:-1] for key in keys], pairs, strict=True))
         following = _next_subject(wanted, keys[-1][_SUBJECT_AT:-1]) if len(rows) == limit else None
         stop = following or start + _AFTER_ALL

@@ -20,7 +20,15 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker_node.core import ExpiryKind, Mailbox, Table, message_key, seal, tier_range, unseal
+from broker_node.core import (
+    ExpiryKind,
+    Mailbox,
+    Table,
+    message_key,
+    tier_range,
+    verified_payload,
+    with_checksum,
+)
 from broker_node.core.streams import (
     PLAIN_RECORD_BYTES,
     PURGED,
@@ -163,7 +171,7 @@ class StreamWriter:
         self.floor = self.purged_id  # in the staged state, there is no message up to this sequence
         key = stream_state_key(mailbox.id)
         row = self.store.get(_SUBJECT, key)
-        state = unseal(key, row) if row is not None else PAIR.pack(0, 0)
+        state = verified_payload(key, row) if row is not None else PAIR.pack(0, 0)
         self.size_bytes: int = PAIR.unpack_from(state)[0]
         self.subjects: int = PAIR.unpack_from(state)[1]
         self.last_msg_id = state[PAIR.size :]
@@ -193,8 +201,8 @@ class StreamWriter:
         key = self._head_form % subject
         row = self.store.get(_SUBJECT, key)
         heads = read_heads([key], [row])
-        # `read_heads` stops at a corrupt row, for which `unseal` raises the error.
-        head = heads[0] if heads else PAIR.unpack(unseal(key, row or b""))
+        # `read_heads` stops at a corrupt row, for which `verified_payload` raises the error.
+        head = heads[0] if heads else PAIR.unpack(verified_payload(key, row or b""))
         return head if head[0] > self.mailbox.purged_id else (0, 0)
 
     def stored_heads(self, subjects: list[bytes]) -> list[tuple[int, int]]:
@@ -492,7 +500,7 @@ class StreamWriter:
         """Stage the number of purged messages that still have rows."""
         self.hidden += difference
         key = purged_key(self.mailbox.id)
-        row = seal(key, PURGED.pack(self.purged_id, self.hidden)) if self.hidden else None
+        row = with_checksum(key, PURGED.pack(self.purged_id, self.hidden)) if self.hidden else None
         self.mailbox.backend.commit.batch.update({_SUBJECT: {key: row}})
 
     def commit(self, done: Callable[..., None], *args: object) -> None:
@@ -558,4 +566,4 @@ class StreamWriter:
         self.unwritten.clear()
         key = stream_state_key(self.mailbox.id)
         state = PAIR.pack(self.size_bytes, self.subjects) + self.last_msg_id
-        batch.put(_SUBJECT, key, seal(key, state))
+        batch.put(_SUBJECT, key, with_checksum(key, state))

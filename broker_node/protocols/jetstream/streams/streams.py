@@ -32,7 +32,7 @@ from broker_node.core import (
     holds,
     ignore_result,
     owned_mailboxes,
-    unseal,
+    verified_payload,
 )
 from broker_node.core.streams import HIDDEN_STREAM, DiskMove, mailbox_key
 from broker_node.protocols.jetstream.streams.advisories import advise_stream
@@ -124,7 +124,7 @@ class Streams(PartitionPart):
     def _list(self, name: str, key: bytes, row: bytes) -> None:
         """Enter the stream of a MAILBOX row in the directory, without loading it."""
         try:
-            definition = _definitions.decode(unseal(key, row))
+            definition = _definitions.decode(verified_payload(key, row))
         except StorageError:
             self._load(name)  # this reports the corruption
             return

@@ -23,7 +23,15 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 import msgspec
 
-from broker_node.core import HIDDEN_PREFIX, Row, Table, seal, slot_of, slot_range, unseal
+from broker_node.core import (
+    HIDDEN_PREFIX,
+    Row,
+    Table,
+    slot_of,
+    slot_range,
+    verified_payload,
+    with_checksum,
+)
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish
 from mq9.access.principal import Actor, Author, Principal
 from mq9.common.config.bounds import internal_bound
@@ -247,7 +255,7 @@ class Rows:
     def put(self, kind: Kind, address: bytes, value: object, end: bytes = b"") -> None:
         key = self._key(kind, address, end)
         self._backend.commit.batch.put(
-            Table.MQTT_SESSION, key, seal(key, msgspec.msgpack.encode(value))
+            Table.MQTT_SESSION, key, with_checksum(key, msgspec.msgpack.encode(value))
         )
 
     def delete(self, kind: Kind, address: bytes, end: bytes = b"") -> None:
@@ -268,7 +276,7 @@ class Rows:
         for prefix in prefixes:
             for key, row in self._scan(prefix, prefix + _AFTER_ALL_KEYS):
                 try:
-                    value = msgspec.msgpack.decode(unseal(key, row), type=form)
+                    value = msgspec.msgpack.decode(verified_payload(key, row), type=form)
                 except StorageError as failure:
                     log.error(  # noqa: TRY400  # not a bug
                         "damaged record of an MQTT session: %s; run `mq9 verify`", failure.text
