@@ -67,9 +67,9 @@ class FrameAuthenticator:
         return body
 
 
-def frame_length(head: bytes, bytes_max: int = limits.META_FRAME_BYTES_MAX) -> int:
+def frame_length(header: bytes, bytes_max: int = limits.META_FRAME_BYTES_MAX) -> int:
     """Return the length that a frame announces. Raises FrameError if it is not worth reading."""
-    length: int = LENGTH.unpack(head)[0]
+    length: int = LENGTH.unpack(header)[0]
     if not 0 < length <= bytes_max:
         raise FrameError(f"a frame has {length} bytes; at most {bytes_max} are allowed")
     return length

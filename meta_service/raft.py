@@ -626,7 +626,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
             self._SyncObj__raftNextIndex[node] = chunk.index + 1
 
     def _send_append(self, node: Node, **content: Any) -> None:
-        head = {
+        header = {
             "term": self.term,
             "commit_index": self._SyncObj__raftCommitIndex,
             "last_index": self.journal.last_index,
@@ -634,7 +634,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
             "roster": self.members.roster,
             "round": self.rounds.number,
         }
-        self._link.send(node.id, {"type": "append_entries", **head, **content})
+        self._link.send(node.id, {"type": "append_entries", **header, **content})
 
     def _reply(
         self, node: Node, next_index: int, *, success: bool = False, reset: bool = False

@@ -99,8 +99,8 @@ class ReceivedSnapshot:
         """Yield the rows. Raises DATA_DAMAGED after the last one if the file has changed."""
         found = 0
         with self.path.open("rb") as file:
-            while head := file.read(LENGTH.size):
-                for row in pb.SnapshotChunk.FromString(file.read(LENGTH.unpack(head)[0])).rows:
+            while header := file.read(LENGTH.size):
+                for row in pb.SnapshotChunk.FromString(file.read(LENGTH.unpack(header)[0])).rows:
                     found = checksum(row.table, row.key, row.value, found)
                     yield row
         if found != self.checksum:

@@ -36,8 +36,8 @@ ROOT = Path(__file__).parents[1]
 MARKED = re.compile(r"(<!-- table: (?P<name>[a-z]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
-def _table(head: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> str:
-    lines = [head, tuple("---" for _ in head), *rows]
+def _table(header: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> str:
+    lines = [header, tuple("---" for _ in header), *rows]
     return "".join(
         f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in line)} |\n" for line in lines
     )
@@ -187,9 +187,9 @@ def limit_values() -> str:
             continue
         row = (f"`{name}`", _readable(name, getattr(limits, name)), reason, flags.get(name, ""))
         sections.setdefault(section, []).append(row)
-    head = ("limit", "value", "why", "setting")
+    header = ("limit", "value", "why", "setting")
     return (
-        "".join(f"\n## {section}\n\n{_table(head, rows)}" for section, rows in sections.items())
+        "".join(f"\n## {section}\n\n{_table(header, rows)}" for section, rows in sections.items())
         + "\n"
     )
 

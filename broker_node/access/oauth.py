@@ -119,10 +119,10 @@ class TokenVerifier:
         return thumbprint in self._keys
 
     def _decode(self, token: str) -> Identity:
-        head, _claims = (
+        encoded_header, _claims = (
             shallow(utf8(base64.urlsafe_b64decode(part + "=="))) for part in token.split(".")[:-1]
         )
-        header = msgspec.json.decode(head, type=_Header)
+        header = msgspec.json.decode(encoded_header, type=_Header)
         if header.typ.lower() not in _TYPES:
             raise jwt.InvalidTokenError
         thumbprint, claims = self._verify_signature(token, header)

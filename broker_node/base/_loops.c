@@ -28,7 +28,7 @@ static PyObject *empty;                /* b"" */
 static PyObject *field_names[3];       /* reply, header, payload */
 static PyObject *route_names[3];       /* command, argument, owner_hash */
 static PyObject *subject_name, *batch_name, *message_table;
-static PyObject *head_names[2]; /* last, total */
+static PyObject *summary_names[2]; /* last, total */
 static uint32_t crc_tables[8][256];
 #ifdef __x86_64__
 static int has_folding; /* the processor multiplies polynomials */
@@ -1360,17 +1360,18 @@ static PyObject *pack_stream_rows(PyObject *module, PyObject *arguments) {
     return Py_BuildValue("nn", total, headers);
 }
 
-static PyObject *pack_heads(PyObject *module, PyObject *arguments) {
-    PyObject *rows, *heads, *subject, *head;
+static PyObject *pack_summaries(PyObject *module, PyObject *arguments) {
+    PyObject *rows, *summaries, *subject, *summary;
     unsigned long long mailbox;
-    if (!PyArg_ParseTuple(arguments, "O!KO!", &PyDict_Type, &rows, &mailbox, &PyDict_Type, &heads))
+    if (!PyArg_ParseTuple(arguments, "O!KO!", &PyDict_Type, &rows, &mailbox, &PyDict_Type,
+                          &summaries))
         return NULL;
     Py_ssize_t position = 0, total = 0;
-    while (PyDict_Next(heads, &position, &subject, &head)) {
+    while (PyDict_Next(summaries, &position, &subject, &summary)) {
         uint64_t numbers[2];
         char body[PAIR_BYTES];
-        if (read_number(head, head_names[0], &numbers[0]) ||
-            read_number(head, head_names[1], &numbers[1]))
+        if (read_number(summary, summary_names[0], &numbers[0]) ||
+            read_number(summary, summary_names[1], &numbers[1]))
             return NULL;
         put_big_endian(put_big_endian(body, numbers[0]), numbers[1]);
         PyObject *key = new_subject_key(mailbox, 1, subject, 0);
@@ -1471,15 +1472,15 @@ static PyObject *settle_messages(PyObject *module, PyObject *arguments) {
         total = PyLong_AsUnsignedLong(PyTuple_GET_ITEM(*durable, 1)) + (is_added ? 1 : -1);
         subjects += total == (uint64_t)is_added;
         PyObject *count = PyErr_Occurred() ? NULL : PyLong_FromUnsignedLongLong(total);
-        PyObject *head = count ? PyTuple_Pack(2,
+        PyObject *summary = count ? PyTuple_Pack(2,
                                               is_added ? seq
                                               : total  ? PyTuple_GET_ITEM(*durable, 0)
                                                        : count,
                                               count)
                                : NULL;
         Py_XDECREF(count);
-        if (!head) return NULL;
-        Py_SETREF(*durable, head);
+        if (!summary) return NULL;
+        Py_SETREF(*durable, summary);
         if ((is_added ? discard_key(SLOT(state_slots, state, ADDED_SEQS), seq)
                       : PySet_Discard(SLOT(state_slots, state, REMOVED_SEQS), seq)) < 0)
             return NULL;
@@ -1491,18 +1492,18 @@ static PyObject *settle_messages(PyObject *module, PyObject *arguments) {
     return PyLong_FromSsize_t(subjects);
 }
 
-static PyObject *read_heads(PyObject *module, PyObject *arguments) {
+static PyObject *read_summaries(PyObject *module, PyObject *arguments) {
     PyObject *keys, *rows;
     if (!PyArg_ParseTuple(arguments, "O!O!", &PyList_Type, &keys, &PyList_Type, &rows)) return NULL;
     if (PyList_GET_SIZE(keys) != PyList_GET_SIZE(rows))
         return PyErr_Format(PyExc_ValueError, "the lists have different lengths");
-    PyObject *heads = PyList_New(0);
-    for (Py_ssize_t i = 0; heads && i < PyList_GET_SIZE(keys); i++) {
-        PyObject *key = PyList_GET_ITEM(keys, i), *row = PyList_GET_ITEM(rows, i), *head = NULL;
+    PyObject *summaries = PyList_New(0);
+    for (Py_ssize_t i = 0; summaries && i < PyList_GET_SIZE(keys); i++) {
+        PyObject *key = PyList_GET_ITEM(keys, i), *row = PyList_GET_ITEM(rows, i), *summary = NULL;
         if (!PyBytes_CheckExact(key) || (row != Py_None && !PyBytes_CheckExact(row))) {
             PyErr_SetString(PyExc_TypeError, "keys and rows must be bytes");
         } else if (row == Py_None) {
-            head = Py_BuildValue("ii", 0, 0);
+            summary = Py_BuildValue("ii", 0, 0);
         } else {
             const unsigned char *start = (unsigned char *)PyBytes_AS_STRING(row),
                                 *body = start + PREFIX_BYTES;
@@ -1510,13 +1511,13 @@ static PyObject *read_heads(PyObject *module, PyObject *arguments) {
             uint32_t crc =
                 crc32_of(0, (const unsigned char *)PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key));
             if (get_little_endian(start + 1, 4) != crc32_of(crc, body, PAIR_BYTES)) break;
-            head = Py_BuildValue("KK", (unsigned long long)get_big_endian(body),
+            summary = Py_BuildValue("KK", (unsigned long long)get_big_endian(body),
                                  (unsigned long long)get_big_endian(body + 8));
         }
-        if (!head || PyList_Append(heads, head)) Py_CLEAR(heads);
-        Py_XDECREF(head);
+        if (!summary || PyList_Append(summaries, summary)) Py_CLEAR(summaries);
+        Py_XDECREF(summary);
     }
-    return heads;
+    return summaries;
 }
 
 /* --- Consumers -------------------------------------------------------------------------------- */
@@ -1629,8 +1630,8 @@ static PyMethodDef functions[] = {
     {"pack_stream_rows", pack_stream_rows, METH_VARARGS, NULL},
     {"stage_messages", stage_messages, METH_VARARGS, NULL},
     {"settle_messages", settle_messages, METH_VARARGS, NULL},
-    {"pack_heads", pack_heads, METH_VARARGS, NULL},
-    {"read_heads", read_heads, METH_VARARGS, NULL},
+    {"pack_summaries", pack_summaries, METH_VARARGS, NULL},
+    {"read_summaries", read_summaries, METH_VARARGS, NULL},
     {"delivery_parts", delivery_parts, METH_VARARGS, NULL},
     {"read_acks", read_acks, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
@@ -1657,8 +1658,8 @@ PyMODINIT_FUNC PyInit__loops(void) {
         !(batch_name = PyUnicode_InternFromString("batch")))
         return NULL;
     if (!(message_table = PyLong_FromLong(MESSAGE_TABLE))) return NULL;
-    if (!(head_names[0] = PyUnicode_InternFromString("last")) ||
-        !(head_names[1] = PyUnicode_InternFromString("total")))
+    if (!(summary_names[0] = PyUnicode_InternFromString("last")) ||
+        !(summary_names[1] = PyUnicode_InternFromString("total")))
         return NULL;
     if (!(empty = PyBytes_FromStringAndSize(NULL, 0))) return NULL;
     publish_type = import_type("mq9.nats.frames", "Publish");

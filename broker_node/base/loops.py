@@ -429,39 +429,39 @@ class SubjectCounters(Protocol):
     total: int
 
 
-def pack_heads(
-    rows: dict[bytes, bytes | None], mailbox: int, heads: Mapping[bytes, SubjectCounters]
+def pack_summaries(
+    rows: dict[bytes, bytes | None], mailbox: int, summaries: Mapping[bytes, SubjectCounters]
 ) -> int:
     """Add the rows of subjects to `rows`, or delete those of subjects without messages.
 
     Returns the size of the keys and values.
     """
     size = 0
-    for subject, head in heads.items():
+    for subject, summary in summaries.items():
         key = b"%b\1%b\0" % (mailbox.to_bytes(8), subject)
-        body = _PAIR.pack(head.last, head.total)
-        rows[key] = row = with_checksum(key, body) if head.total else None
+        body = _PAIR.pack(summary.last, summary.total)
+        rows[key] = row = with_checksum(key, body) if summary.total else None
         size += len(key) + len(row or b"")
     return size
 
 
-def read_heads(keys: list[bytes], rows: list[bytes | None]) -> list[tuple[int, int]]:
+def read_summaries(keys: list[bytes], rows: list[bytes | None]) -> list[tuple[int, int]]:
     """Return the last sequence and the message count in each row of a subject.
 
     A missing row gives two zeros. The list ends before a corrupt row.
     """
-    heads: list[tuple[int, int]] = []
+    summaries: list[tuple[int, int]] = []
     for key, row in zip(keys, rows, strict=True):
         if row is None:
-            heads.append((0, 0))
+            summaries.append((0, 0))
             continue
         body = row[RECORD_PREFIX.size :]
         if len(body) != _PAIR.size or row[: RECORD_PREFIX.size] != RECORD_PREFIX.pack(
             1, crc32(body, crc32(key))
         ):
             break
-        heads.append(_PAIR.unpack(body))
-    return heads
+        summaries.append(_PAIR.unpack(body))
+    return summaries
 
 
 class SubjectState(SubjectCounters, Protocol):

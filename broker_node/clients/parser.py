@@ -81,15 +81,16 @@ def _never(_subject: bytes) -> bool:
 class Parser:
     """The parser of one connection. Do not use it again after a ProtocolError."""
 
-    __slots__ = ("_body", "_connected", "_head", "_line", "max_payload")
+    __slots__ = ("_body", "_connected", "_line", "_publish_line", "max_payload")
 
     def __init__(self, max_payload: int) -> None:
         """`max_payload` limits header and payload together, in bytes."""
         self.max_payload = max_payload
         self._connected = False
         self._line = bytearray()  # the first part of an incomplete control line
-        self._head: _PublishLine | None = None
-        self._body: bytearray | None = None  # the first part of the payload that belongs to _head
+        self._publish_line: _PublishLine | None = None
+        # The first part of the payload that belongs to _publish_line.
+        self._body: bytearray | None = None
 
     @property
     def buffered(self) -> int:
@@ -98,7 +99,7 @@ class Parser:
 
     @property
     def is_between_frames(self) -> bool:
-        return self._head is None and not self._line
+        return self._publish_line is None and not self._line
 
     def skip_connect(self) -> None:
         """Expect no CONNECT, because the parser of another worker has read it."""
@@ -124,7 +125,7 @@ class Parser:
         """
         position = 0
         end = len(data)
-        if self._head is not None or self._line or not self._connected:
+        if self._publish_line is not None or self._line or not self._connected:
             position = yield from self._resume(data)
         read = read_publications if split is None else read_mixed
         while position < end:
@@ -152,7 +153,7 @@ class Parser:
             raise ProtocolError(WRONG_PORT)
         if not self._connected or self._line:
             position = yield from self._parse_line(data, 0)
-        if self._head is not None:
+        if self._publish_line is not None:
             position = yield from self._complete_payload(data, position)
         return position
 
@@ -190,27 +191,32 @@ class Parser:
             raise ProtocolError(PARSER_ERROR)
         if frame.size > self.max_payload:
             raise ProtocolError(PAYLOAD_TOO_LARGE)
-        self._head = frame
+        self._publish_line = frame
         self._body = bytearray()
         return (yield from self._complete_payload(data, stop + 1))
 
     def _complete_payload(self, data: bytes, position: int) -> Generator[Frame, None, int]:
         """Add input to the payload, and yield its frame if complete. Returns the next position."""
-        head, body = self._head, self._body
-        assert head is not None
+        publish_line, body = self._publish_line, self._body
+        assert publish_line is not None
         assert body is not None
-        size_with_crlf = head.size + 2
+        size_with_crlf = publish_line.size + 2
         stop = position + size_with_crlf - len(body)
         body += data[position:stop]
         if len(body) < size_with_crlf:
             return len(data)
-        self._head = self._body = None
+        self._publish_line = self._body = None
         if not body.endswith(b"\r\n"):
             raise ProtocolError(UNKNOWN_OPERATION)
         with memoryview(body) as view:
-            header = bytes(view[: head.header_size])
-            payload = bytes(view[head.header_size : head.size])
-        yield Publish(head.subject, head.reply, _valid_header(header) if header else b"", payload)
+            header = bytes(view[: publish_line.header_size])
+            payload = bytes(view[publish_line.header_size : publish_line.size])
+        yield Publish(
+            publish_line.subject,
+            publish_line.reply,
+            _valid_header(header) if header else b"",
+            payload,
+        )
         return stop
 
 

@@ -91,7 +91,7 @@ def prepare_session_copy(request: Request, offer: Offer, task_id: bytes) -> None
         return
     task = request.partition.tasks.store.find(offer.source, task_id)
     if task is not None:
-        search_for_session(request, offer, task.head.opening.session)
+        search_for_session(request, offer, task.record.opening.session)
 
 
 class TaskScreening:
@@ -203,7 +203,7 @@ class TaskScreening:
         if request.broker.access.guarded_line(mailbox.address) is None:
             return  # A guarded session gets no copies from this mailbox.
         task = request.partition.tasks.store.find(mailbox, task_id) if update.is_event else None
-        session = task.head.opening.session if task is not None else b""
+        session = task.record.opening.session if task is not None else b""
         if not session or request.broker.access.guarded_line(session) is None:
             return
         result = update.result if len(update.result) <= SESSION_RESULT_BYTES_MAX else b""

@@ -106,7 +106,7 @@ def end_output(request: Request, mailbox: Mailbox, tasks: Iterable[bytes]) -> No
         running = partition.tasks.store.find(mailbox, task)
         if running is None:
             continue
-        output = partition.mailboxes.outputs.find(mailbox, task, running.head.attempt)
+        output = partition.mailboxes.outputs.find(mailbox, task, running.record.attempt)
         if not output:
             continue
         if _may_show_last_sentences(request, mailbox, task, output):

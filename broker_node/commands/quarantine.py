@@ -93,12 +93,12 @@ def admit_then(
 
 def check_reviewer(request: Request, task: Task) -> None:
     """Raise FORBIDDEN unless the user may release this held task."""
-    author, head = request.author, task.head
+    author, record = request.author, task.record
     if author is not None and author.name == OPERATOR_NAME:
         return
-    lines = lines_for(request, request.mailbox().address, head.opening.session)
+    lines = lines_for(request, request.mailbox().address, record.opening.session)
     is_guarded = any(line.guard for line in lines)
-    if is_guarded or request.broker.access.refusal(author, [Need("receive", head.quarantine)]):
+    if is_guarded or request.broker.access.refusal(author, [Need("receive", record.quarantine)]):
         reason = (
             f"{HELD_REASON}; only the operator and the users in unless= who may receive "
             "from the quarantine can release it"

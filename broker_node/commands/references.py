@@ -224,7 +224,7 @@ def _changes_nothing(request: Request, mailbox: Mailbox, task: bytes) -> bool:
     """Return whether the task has ended, or the request is a repetition."""
     partition = request.partition
     known, request_id = partition.tasks.store.find(mailbox, task), request.request_id()
-    if known is not None and known.head.has_ended:
+    if known is not None and known.record.has_ended:
         return True
     return bool(request_id and partition.writer.ids.find(mailbox, request_id))
 

@@ -83,7 +83,7 @@ def on_sent(
                 "INVALID_HEADER", name="mq9-msg-id", reason="a message without a task has this id"
             )
         mailbox, task_id = request.mailbox(), fields["task"].encode()
-        moved_to = request.partition.tasks.get(mailbox, task_id).head.moved_to
+        moved_to = request.partition.tasks.get(mailbox, task_id).record.moved_to
         if moved_to:
             refuse = partial(_refuse_as_moved, request, fields["task"], moved_to)
             request.partition.transfers.when_delivered(mailbox, moved_to, refuse)

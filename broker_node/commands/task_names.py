@@ -34,8 +34,8 @@ def audit_first_message(request: Request, task_id: bytes) -> None:
     if request.event is None:
         return
     task = request.partition.tasks.store.find(request.mailbox(), task_id)
-    if task is not None and task.head.first_message is not None:
-        _, msg_id = task.head.first_message
+    if task is not None and task.record.first_message is not None:
+        _, msg_id = task.record.first_message
         request.event.set_ids((msg_id,))
 
 

@@ -191,10 +191,10 @@ from broker_node.storage.layout import (
     unpack_u64,
 )
 from broker_node.storage.records import (
-    MessageHead,
+    MessageMetadata,
     message_size,
-    unpack_head,
     unpack_message,
+    unpack_metadata,
     verified_payload,
     with_checksum,
 )
@@ -361,7 +361,7 @@ __all__ = [  # noqa: RUF022  # by topic
     "wait",
     # Rows of an extension
     "ExpiryKind",
-    "MessageHead",
+    "MessageMetadata",
     "Row",
     "SEQUENCE_BITS",
     "StepRow",
@@ -380,7 +380,7 @@ __all__ = [  # noqa: RUF022  # by topic
     "stage_rows",
     "step_key",
     "tier_range",
-    "unpack_head",
+    "unpack_metadata",
     "unpack_message",
     "unpack_u64",
     "verified_payload",

@@ -9,11 +9,11 @@ from broker_node.base.loops import (
     PLAIN_RECORD_BYTES,
     Parts,
     delivery_parts,
-    pack_heads,
     pack_stream_rows,
+    pack_summaries,
     read_acks,
-    read_heads,
     read_messages,
+    read_summaries,
     settle_messages,
     stage_messages,
     stream_messages,
@@ -32,7 +32,7 @@ from broker_node.storage.records import pack_message
 __all__ = [  # noqa: RUF022  # several in a line
     "Commit", "JS_API_PREFIX", "JS_FLOW_PREFIX", "JS_REQUESTS", "MessageReader", "MessageRef",
     "NewIds", "PLAIN_RECORD_BYTES", "PURGED", "Parts", "HIDDEN_STREAM", "ROWS_MAX",
-    "delivery_parts", "mailbox_key", "pack_heads", "pack_message", "pack_stream_rows", "purged_key",
-    "read_acks", "read_heads", "read_messages", "read_purged", "settle_messages", "stage_messages",
+    "delivery_parts", "mailbox_key", "pack_summaries", "pack_message", "pack_stream_rows", "purged_key",
+    "read_acks", "read_summaries", "read_messages", "read_purged", "settle_messages", "stage_messages",
     "stream_messages", "DiskMove",
 ]  # fmt: skip

@@ -11,8 +11,9 @@ Each slot has its own log (`SlotAudit`), and an event goes to the log of its mai
 single server has one log. The log of a slot moves with the slot, and the next leader continues it.
 
 The events of a log have consecutive *offsets*. Those of one commit share an AUDIT row, whose key
-contains the offset of the last one. The row has a `_Head`, and then the events as msgpack. Each
-head has the size of all earlier rows, so the size of a log is a difference, and needs no scan.
+contains the offset of the last one. The row has a `_RowHeader`, and then the events as msgpack.
+Each header has the size of all earlier rows, so the size of a log is a difference, and needs no
+scan.
 
 An event is first in `AuditLog._events`. Its log becomes *due* when the open batch must contain it.
 `write` makes the rows when the batch closes, and readers see them when the commit has returned.
@@ -57,7 +58,7 @@ T = TypeVar("T")
 
 IdRange = tuple[int, int]  # the first and the last of consecutive message ids
 
-_HEAD: Final = struct.Struct("<QQI")  # see `_Head`
+_ROW_HEADER: Final = struct.Struct("<QQI")  # see `_RowHeader`
 _PREFIX_BYTES: Final = len(with_checksum(b"", b""))
 _DELETE_BYTES_MAX: Final = 4 * 1024 * 1024  # of the rows that one step reads and deletes
 _ID_END: Final = 1 << 63  # no message has this id, or a higher one
@@ -132,8 +133,8 @@ class Audited(Protocol):
 _decode_events: Final = msgspec.msgpack.Decoder(list[AuditEvent]).decode
 
 
-class _Head(NamedTuple):
-    """The head of a row."""
+class _RowHeader(NamedTuple):
+    """The header of a row."""
 
     bytes_before: int  # the size of all earlier rows, including deleted ones
     time_ms: int  # of the last event in the row
@@ -386,7 +387,7 @@ class AuditLog:
             for row in log.old_rows(bytes_max):
                 self._unchecked[log] = None  # Check this log again, after the others.
                 self._backend.commit.batch.delete(Table.AUDIT, row[0])
-                self._count_if_evicted(log, _head(row))
+                self._count_if_evicted(log, _header_of(row))
                 deleted += 1
                 size_bytes += _size(row)
                 if deleted >= limit or size_bytes >= _DELETE_BYTES_MAX:
@@ -394,7 +395,7 @@ class AuditLog:
             self._expiry_ms = min(self._expiry_ms, log.expiry_ms)
         return deleted
 
-    def _count_if_evicted(self, log: SlotAudit, deleted: _Head) -> None:
+    def _count_if_evicted(self, log: SlotAudit, deleted: _RowHeader) -> None:
         if not log.is_expired(deleted):
             self._counters.audit_events_evicted += deleted.events
             self._evictions.add(Evicted.AUDIT_EVENTS, deleted.events)
@@ -425,7 +426,7 @@ class SlotAudit:
         self._on_corruption = on_corruption
         self._retention_ms = host.settings.audit_retention_s * 1000
         self._bytes = 0  # the size of all rows, including deleted ones
-        self._oldest: _Head | None = None  # of the oldest row, as it was last read
+        self._oldest: _RowHeader | None = None  # of the oldest row, as it was last read
         self.load()
 
     def load(self) -> None:
@@ -435,25 +436,25 @@ class SlotAudit:
         if row is None:
             return
         self.next_offset = self.staged_offset = _offset_after(row)
-        self._oldest = _head(self._scan(0, 1)[0])
+        self._oldest = _header_of(self._scan(0, 1)[0])
         try:
             verified_payload(*row)
         except StorageError as failure:
             self._on_corruption(failure)
-            # The size in the corrupt head cannot be trusted, so the row before it gives that.
+            # The size in the corrupt header cannot be trusted, so the row before it gives that.
             previous = self._store.last(Table.AUDIT, audit_key(self._slot, 0), row[0])
             self._bytes = _size(row) + (_bytes_after(previous) if previous else 0)
             return
-        head = _head(row)
-        self.last_ms = max(self.last_ms, head.time_ms)
+        header = _header_of(row)
+        self.last_ms = max(self.last_ms, header.time_ms)
         self._bytes = _bytes_after(row)
 
     def new_row(self, events: list[AuditEvent]) -> Row:
         """Give the events the next offsets, and return their row."""
         self.staged_offset += len(events)
         key = audit_key(self._slot, self.staged_offset - 1)
-        head = _HEAD.pack(self._bytes, events[-1].time_ms, len(events))
-        row = key, with_checksum(key, head + msgspec.msgpack.encode(events))
+        header = _ROW_HEADER.pack(self._bytes, events[-1].time_ms, len(events))
+        row = key, with_checksum(key, header + msgspec.msgpack.encode(events))
         self._bytes += _size(row)
         return row
 
@@ -466,7 +467,7 @@ class SlotAudit:
         offset, limit = 0, 2  # Usually few rows are old, so the scans begin small and double.
         while rows := self._scan(offset, limit, _DELETE_BYTES_MAX):
             for row in rows:
-                self._oldest, offset = _head(row), _offset_after(row)
+                self._oldest, offset = _header_of(row), _offset_after(row)
                 if not self._is_old(self._oldest, bytes_max):
                     self.expiry_ms = self._oldest.time_ms + self._retention_ms
                     return
@@ -474,19 +475,19 @@ class SlotAudit:
                     yield row
             limit *= 2
 
-    def _is_old(self, head: _Head, bytes_max: int) -> bool:
+    def _is_old(self, header: _RowHeader, bytes_max: int) -> bool:
         """Return whether a row has expired, or must go because the log is too large."""
-        return self.is_expired(head) or self._bytes - head.bytes_before > bytes_max
+        return self.is_expired(header) or self._bytes - header.bytes_before > bytes_max
 
-    def is_expired(self, head: _Head) -> bool:
+    def is_expired(self, header: _RowHeader) -> bool:
         """Return whether all events of a row are older than the retention."""
-        return head.time_ms <= self._clock.wall_ms() - self._retention_ms
+        return header.time_ms <= self._clock.wall_ms() - self._retention_ms
 
     @property
     def size_bytes(self) -> int:
         """The size of all rows."""
         deleted_bytes = self._oldest.bytes_before if self._oldest is not None else 0
-        return max(self._bytes - deleted_bytes, 0)  # A corrupt head can contain any number.
+        return max(self._bytes - deleted_bytes, 0)  # A corrupt header can contain any number.
 
     # --- Reading ----------------------------------------------------------------------------------
 
@@ -508,7 +509,7 @@ class SlotAudit:
         low, high = self.first_offset, self.next_offset
         while low < high:
             [row] = self._scan((low + high) // 2, 1)
-            if _head(row).time_ms < time_ms:
+            if _header_of(row).time_ms < time_ms:
                 low = _offset_after(row)
             else:
                 high = _first_offset(row)
@@ -543,7 +544,7 @@ class SlotAudit:
     def _decode(self, row: Row, offset: int) -> Iterator[AuditRecord]:
         """Yield the events of a row from `offset` on, or none if the row is corrupt."""
         try:
-            events = _decode_events(verified_payload(*row)[_HEAD.size :])
+            events = _decode_events(verified_payload(*row)[_ROW_HEADER.size :])
         except StorageError as failure:
             self._on_corruption(failure)
             return
@@ -553,23 +554,27 @@ class SlotAudit:
             yield _record(number, event)
 
 
-def _head(row: Row) -> _Head:
-    """Return the head of a row. The checksum is ignored, because a corrupt row must expire too."""
+def _header_of(row: Row) -> _RowHeader:
+    """Return the header of a row. It ignores the checksum, since a corrupt row must expire too."""
     value = row[1]
-    return _Head(*_HEAD.unpack_from(value.ljust(_PREFIX_BYTES + _HEAD.size, b"\0"), _PREFIX_BYTES))
+    return _RowHeader(
+        *_ROW_HEADER.unpack_from(
+            value.ljust(_PREFIX_BYTES + _ROW_HEADER.size, b"\0"), _PREFIX_BYTES
+        )
+    )
 
 
 def time_of_row(row: Row) -> int:
     """Return the time of the last event in a row."""
-    return _head(row).time_ms
+    return _header_of(row).time_ms
 
 
 def copy_row(payload: bytes, slot: int, offset: int, bytes_before: int) -> tuple[Row, int]:
     """Return a row for another log with the events in an old `payload`, and the next offset."""
-    _, time_ms, events = _HEAD.unpack_from(payload)
+    _, time_ms, events = _ROW_HEADER.unpack_from(payload)
     key = audit_key(slot, offset + events - 1)
-    head = _HEAD.pack(bytes_before, time_ms, events)
-    row = key, with_checksum(key, head + payload[_HEAD.size :])
+    header = _ROW_HEADER.pack(bytes_before, time_ms, events)
+    row = key, with_checksum(key, header + payload[_ROW_HEADER.size :])
     return row, offset + events
 
 
@@ -579,7 +584,7 @@ def _size(row: Row) -> int:
 
 def _bytes_after(row: Row) -> int:
     """Return the size of a row and of all earlier ones."""
-    return _head(row).bytes_before + _size(row)
+    return _header_of(row).bytes_before + _size(row)
 
 
 def _offset_after(row: Row) -> int:
@@ -588,7 +593,7 @@ def _offset_after(row: Row) -> int:
 
 
 def _first_offset(row: Row) -> int:
-    return _offset_after(row) - _head(row).events
+    return _offset_after(row) - _header_of(row).events
 
 
 def trace_id_in(header: bytes) -> bytes:

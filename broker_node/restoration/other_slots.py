@@ -39,7 +39,7 @@ from broker_node.storage.layout import (
     unpack_expiry_key,
     unpack_u64,
 )
-from broker_node.storage.object_rows import ObjectRow, decode_head
+from broker_node.storage.object_rows import ObjectRow, decode_header
 from broker_node.storage.records import moved, verified_payload, with_checksum
 from broker_node.storage.timekeeper import TIME_KEY
 from mq9.common.config.limits import SLOTS
@@ -104,12 +104,12 @@ class _NewKeys:
         for key, value in source.rows(Table.MAILBOX):
             self.new_id(_definitions.decode(verified_payload(key, value)).mailbox, key[2:])
         # the parts of a file can stay longer than their mailbox, and must be in the slot of their
-        # head
+        # header
         for slot in range(slots):
             for key, value in source.rows(Table.OBJECT, *mailbox_range(slot << SEQUENCE_BITS)):
-                if key[8] == ObjectRow.HEAD:
-                    head = decode_head(verified_payload(key, value))
-                    self.new_id(head.mailbox, head.address)
+                if key[8] == ObjectRow.HEADER:
+                    header = decode_header(verified_payload(key, value))
+                    self.new_id(header.mailbox, header.address)
         self._rules = {
             table: rule for each in extensions for table, rule in each.key_rules(self).items()
         }
@@ -183,12 +183,12 @@ class _NewKeys:
                     msgspec.structs.replace(definition, mailbox=self.new_id(definition.mailbox))
                 ),
             )
-        if table == Table.OBJECT and key[8] == ObjectRow.HEAD:
-            head = decode_head(verified_payload(*row))
+        if table == Table.OBJECT and key[8] == ObjectRow.HEADER:
+            header = decode_header(verified_payload(*row))
             return with_checksum(
                 key,
                 msgspec.msgpack.encode(
-                    msgspec.structs.replace(head, mailbox=self.new_id(head.mailbox))
+                    msgspec.structs.replace(header, mailbox=self.new_id(header.mailbox))
                 ),
             )
         return moved(row, key)

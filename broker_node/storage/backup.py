@@ -107,19 +107,19 @@ class DirectoryTarget:
 
 
 class _DigestWriter:
-    """A writable file that keeps only its size, its checksums, and its first `head_bytes`."""
+    """A writable file that keeps only its size, its checksums, and its first `header_bytes`."""
 
-    def __init__(self, advance: Callable[[int], None], head_bytes: int) -> None:
+    def __init__(self, advance: Callable[[int], None], header_bytes: int) -> None:
         self._advance = advance
-        self._head_bytes = head_bytes
+        self._header_bytes = header_bytes
         self._size = 0
         self._sha256 = hashlib.sha256()
-        self.head = b""
-        self.body_crc = 0  # of all that follows the head
+        self.header = b""
+        self.body_crc = 0  # of all that follows the header
 
     def write(self, data: bytes) -> None:
-        lacking_bytes = self._head_bytes - len(self.head)
-        self.head += data[:lacking_bytes]
+        lacking_bytes = self._header_bytes - len(self.header)
+        self.header += data[:lacking_bytes]
         self.body_crc = crc32(memoryview(data)[lacking_bytes:], self.body_crc)
         self._size += len(data)
         self._sha256.update(data)
@@ -173,7 +173,7 @@ class S3Target:
             upload = self._bucket.begin_upload(key, estimated_bytes)
         except self._failures as failure:
             raise self._error(failure) from failure
-        size, body_crc = data.head_bytes, 0
+        size, body_crc = data.header_bytes, 0
 
         def write(pages: bytes) -> None:
             nonlocal size, body_crc
@@ -184,19 +184,19 @@ class S3Target:
                 raise self._error(failure) from failure
 
         with closing(upload):
-            upload.write(bytes(data.head_bytes))
+            upload.write(bytes(data.header_bytes))
             with closing(data):
-                head, level = data.stream(write, self._begin("uploading", name, estimated_bytes))
-            self._call(upload.finish, head)
+                header, level = data.stream(write, self._begin("uploading", name, estimated_bytes))
+            self._call(upload.finish, header)
         self._sent_keys.append(key)
-        # The SHA-256 digest begins with the head, so only this pass can compute it.
-        stored = self._read_back(name, size, len(head))
-        if (stored.head, stored.body_crc, stored.result().size) != (head, body_crc, size):
+        # The SHA-256 digest begins with the header, so only this pass can compute it.
+        stored = self._read_back(name, size, len(header))
+        if (stored.header, stored.body_crc, stored.result().size) != (header, body_crc, size):
             raise self._not_saved(name)
         return stored.result(), level
 
-    def _read_back(self, name: str, size: int, head_bytes: int = 0) -> _DigestWriter:
-        stored = _DigestWriter(self._begin("verifying", name, size), head_bytes)
+    def _read_back(self, name: str, size: int, header_bytes: int = 0) -> _DigestWriter:
+        stored = _DigestWriter(self._begin("verifying", name, size), header_bytes)
         if not self._call(self._bucket.download, self._prefix + name, stored.write):
             raise self._not_saved(name)
         return stored

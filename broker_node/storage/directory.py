@@ -219,7 +219,7 @@ class DirectoryLock:
             os.close(self._fd)
             raise
         self.previous = _read_holder(self._fd)
-        self._head = b"mq9 1 pid=%d host=%s phase=" % (os.getpid(), _host().encode())
+        self._prefix = b"mq9 1 pid=%d host=%s phase=" % (os.getpid(), _host().encode())
         self._phase = b"closed"
         self._has_warned = False
 
@@ -237,7 +237,7 @@ class DirectoryLock:
             *progress[:4],
             progress.data.encode(),
         )
-        line = b"%s%s %s crc=%08x" % (self._head, self._phase, text, crc32(text))
+        line = b"%s%s %s crc=%08x" % (self._prefix, self._phase, text, crc32(text))
         try:
             os.pwrite(self._fd, line.ljust(_LINE_BYTES - 1) + b"\n", 0)
             if sync:

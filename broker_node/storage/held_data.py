@@ -132,7 +132,7 @@ class HeldData:
             return self.txn.get(key, db=self._table(Table.META.name.encode()))
 
     @property
-    def head_bytes(self) -> int:
+    def header_bytes(self) -> int:
         """The size of the meta pages, with which a data file begins."""
         return META_PAGES * self._page_bytes
 
@@ -143,7 +143,7 @@ class HeldData:
         pages = sum(
             stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"] for stat in stats
         )
-        return self.head_bytes + pages * self._page_bytes
+        return self.header_bytes + pages * self._page_bytes
 
     def is_unchanged(self) -> bool:
         """Whether the server has committed nothing since `hold`."""
@@ -194,13 +194,13 @@ class HeldData:
     def copy_rows(self, folder: Path, advance: Callable[[int], None] = lambda _: None) -> None:
         """Write the rows of LMDB one by one, which is slower. Raises OSError or lmdb.Error."""
         with _create(folder / DATA_FILE) as file:
-            file.seek(self.head_bytes)
+            file.seek(self.header_bytes)
             writer = PageWriter(self._guarded(file.write, advance), self._page_bytes)
             for name in self._table_names():
                 writer.add_table(name, self._stored_rows(name))
-            head = writer.finish()
+            header = writer.finish()
             file.seek(0)
-            file.write(head)
+            file.write(header)
 
     # --- Streaming --------------------------------------------------------------------------------
 
@@ -209,7 +209,7 @@ class HeldData:
     ) -> tuple[bytes, int]:
         """Pass the data file of a broker to `write`, and verify its rows on the way.
 
-        Its first `head_bytes` are known only at the end. Returns them, and the level of the data.
+        Its first `header_bytes` are known only at the end. Returns them, and the level of the data.
         """
         with self._errors():
             writer = PageWriter(self._guarded(write, advance), self._page_bytes)

@@ -53,8 +53,8 @@ class Table(IntEnum):
     ACCOUNT = 15
     # mailbox u64, group u32, msg_id u64 -> lease, number of deliveries and failed attempts
     DELIVERY = 16
-    # mailbox u64, task id, 0 byte, kind u8, generation u64 -> head, result, snapshot or event of a
-    # task
+    # mailbox u64, task id, 0 byte, kind u8, generation u64 -> record, result, snapshot or event of
+    # a task
     TASK = 17
     # mailbox u64, inverse time of the last change u64, task id -> state of the task
     TASK_ORDER = 18
@@ -76,7 +76,7 @@ class Table(IntEnum):
     SCHEDULE = 25
     # mailbox u64, tier u8, msg_id u64 and digest of its fair key, in both orders -> empty
     FAIR_KEY = 26
-    # mailbox u64, group id, kind u8, number -> head of a task group, one of its tasks, or the end
+    # mailbox u64, group id, kind u8, number -> record of a task group, one of its tasks, or the end
     # of one
     TASK_GROUP = 27
     DELAY_ID = 28  # mailbox u64, id of a delayed message -> its DELAYED key

@@ -131,7 +131,7 @@ class ExpiryKind(IntEnum):
 class TaskRow(IntEnum):
     """The kind in a TASK key. The numbers are on disk: append, never renumber."""
 
-    HEAD = 0
+    RECORD = 0
     RESULT = 1
     SNAPSHOT = 2
     EVENT = 3
@@ -148,7 +148,7 @@ class TaskGroupRow(IntEnum):
     The numbers are on disk: append, never renumber.
     """
 
-    HEAD = 0
+    RECORD = 0
     MEMBER = 1
     END = 2
     NAME = 3

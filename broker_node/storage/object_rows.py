@@ -1,6 +1,6 @@
 """The rows of the table OBJECT: the files of messages, results and snapshots.
 
-    slot u16 and 0, HEAD, digest              ObjectHead
+    slot u16 and 0, HEADER, digest            ObjectHeader
     slot u16 and 0, HOLD, digest, hold u64    1: a link with this hold exists
                                               -1: its end has arrived before its begin
     mailbox u64, PART, number u64, part u32   bytes of the file
@@ -22,14 +22,14 @@ import msgspec
 from broker_node.storage.layout import ids_scope, pack_u64, slot_of
 
 _PART: Final = struct.Struct(">QBQI")
-_HEAD_BYTES: Final = 256  # roughly the size of the head, a link and its hold
+_HEADER_BYTES: Final = 256  # roughly the size of the header, a link and its hold
 _PART_BYTES: Final = 32  # roughly the size of the key and the checksum of a part
 
 
 class ObjectRow(IntEnum):
     """The kind in an OBJECT key. The numbers are on disk: append, never renumber."""
 
-    HEAD = 0
+    HEADER = 0
     HOLD = 1
     PART = 2
     # The remaining kinds are links. The comments say what the owner in the key is.
@@ -44,7 +44,7 @@ class ObjectRow(IntEnum):
     STEP = 11  # the STEP key of a step, without its mailbox
 
 
-class ObjectHead(msgspec.Struct, array_like=True):
+class ObjectHeader(msgspec.Struct, array_like=True):
     """An object. Stored as a msgpack array: append fields with defaults."""
 
     address: bytes  # of the mailbox that it was put into
@@ -68,14 +68,14 @@ class ObjectLink(msgspec.Struct, array_like=True, frozen=True):
     digest: bytes
     size: int
     parts: int
-    hold: int = 0  # identifies the link at the head
+    hold: int = 0  # identifies the link at the header
     is_kept: bool = False  # a task that has not ended needs the object of this message
     is_orphan: bool = False  # only this task: the message was removed
 
     @property
     def counted_bytes(self) -> int:
         """The bytes that the link adds to the size of its mailbox."""
-        return self.size + _HEAD_BYTES + self.parts * _PART_BYTES
+        return self.size + _HEADER_BYTES + self.parts * _PART_BYTES
 
 
 class UploadLink(ObjectLink, frozen=True):
@@ -84,7 +84,7 @@ class UploadLink(ObjectLink, frozen=True):
     account: str | None = None  # whose share it takes: see unused.py
 
 
-decode_head: Final = msgspec.msgpack.Decoder(ObjectHead).decode
+decode_header: Final = msgspec.msgpack.Decoder(ObjectHeader).decode
 decode_link: Final = msgspec.msgpack.Decoder(ObjectLink).decode
 decode_upload: Final = msgspec.msgpack.Decoder(UploadLink).decode
 
@@ -102,12 +102,12 @@ def _scope(slot: int | None, digest: bytes) -> int:
     return ids_scope(int.from_bytes(digest[:2]) if slot is None else slot)
 
 
-def head_key(slot: int | None, digest: bytes) -> bytes:
-    """Return the key of an `ObjectHead`.
+def header_key(slot: int | None, digest: bytes) -> bytes:
+    """Return the key of an `ObjectHeader`.
 
     It names no mailbox, because a dead letter can need the object after the end of its mailbox.
     """
-    return link_key(_scope(slot, digest), ObjectRow.HEAD, digest)
+    return link_key(_scope(slot, digest), ObjectRow.HEADER, digest)
 
 
 def hold_key(slot: int | None, digest: bytes, hold: int) -> bytes:

@@ -70,12 +70,12 @@ def label(key: bytes) -> str:
 def pack_message(key: bytes, message: StoredMessage) -> bytes:
     """Return the record of `message` under the row key `key`."""
     create_ms, expires_ms, header, mq9_key, tags, reply, payload = message
-    head = MESSAGE.pack(
+    fields = MESSAGE.pack(
         create_ms, expires_ms, min(len(header), LONG_HEADER), len(mq9_key), len(tags), len(reply)
     )
     if len(header) >= LONG_HEADER:
-        head += _LONG_SIZE.pack(len(header))
-    return with_checksum(key, b"".join((head, header, mq9_key, tags, reply, payload)))
+        fields += _LONG_SIZE.pack(len(header))
+    return with_checksum(key, b"".join((fields, header, mq9_key, tags, reply, payload)))
 
 
 def message_size(message: StoredMessage) -> int:
@@ -123,7 +123,7 @@ def unpack_message(key: bytes, value: bytes) -> StoredMessage:
     )
 
 
-class MessageHead(NamedTuple):
+class MessageMetadata(NamedTuple):
     """What the archiver needs of a message."""
 
     payload: bytes  # of the record
@@ -133,7 +133,7 @@ class MessageHead(NamedTuple):
     key_bytes: int
 
 
-def unpack_head(key: bytes, value: bytes) -> MessageHead:
+def unpack_metadata(key: bytes, value: bytes) -> MessageMetadata:
     """Return a part of what `unpack_message` returns, in two thirds of its time."""
     body = verified_payload(key, value)
     create_ms, expires_ms, header_bytes, key_bytes, _, _ = MESSAGE.unpack_from(body)
@@ -141,7 +141,7 @@ def unpack_head(key: bytes, value: bytes) -> MessageHead:
     if header_bytes == LONG_HEADER:
         start, header_bytes = _long_header(body)
     header = body[start : start + header_bytes] if header_bytes else b""
-    return MessageHead(body, create_ms, expires_ms, header, key_bytes)
+    return MessageMetadata(body, create_ms, expires_ms, header, key_bytes)
 
 
 class MailboxState(NamedTuple):
@@ -157,8 +157,8 @@ class MailboxState(NamedTuple):
 
 def pack_state(key: bytes, state: MailboxState) -> bytes:
     """Return the stored value of a STATE row."""
-    head = STATE.pack(state.last_id, *state.counts, state.size, state.delayed, state.last_ms)
-    return with_checksum(key, head + state.address)
+    fields = STATE.pack(state.last_id, *state.counts, state.size, state.delayed, state.last_ms)
+    return with_checksum(key, fields + state.address)
 
 
 def unpack_state(key: bytes, value: bytes) -> MailboxState:

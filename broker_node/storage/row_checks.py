@@ -15,7 +15,7 @@ from broker_node.storage.findings import Finding, describe_key, mailbox_of
 from broker_node.storage.format import COMMIT_KEY, FORMAT, check_format, read_format_row
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.lmdb_tables import read_commit_row
-from broker_node.storage.object_rows import ObjectRow, decode_head, part_key
+from broker_node.storage.object_rows import ObjectRow, decode_header, part_key
 from broker_node.storage.purged import PURGED
 from mq9.errors import Mq9Error, error
 from mq9.lmdb_format.lmdb_file import DATA_FILE
@@ -182,10 +182,10 @@ class RowChecker:
             self._contents.add(layout.archive_content_key(mailbox, tier, last_id))
 
     def _on_object(self, key: bytes, value: bytes) -> None:
-        """Count the parts of objects, which follow their heads. Those without one await removal."""
-        if key[8:9] == bytes((ObjectRow.HEAD,)):
-            head = decode_head(records.verified_payload(key, value))
-            self._parts[part_key(head.mailbox, head.number, 0)[:-4]] = head.parts
+        """Count the parts of objects, which follow their headers. Other parts await removal."""
+        if key[8:9] == bytes((ObjectRow.HEADER,)):
+            header = decode_header(records.verified_payload(key, value))
+            self._parts[part_key(header.mailbox, header.number, 0)[:-4]] = header.parts
         elif key[:-4] in self._parts:
             self._parts[key[:-4]] -= 1
 

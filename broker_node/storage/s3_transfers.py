@@ -65,9 +65,9 @@ class StreamUpload:
             self._end_part()
         self._part += data
 
-    def finish(self, head: bytes) -> None:
-        """Replace the first bytes with `head`, and create the object."""
-        self._first_part[: len(head)] = head
+    def finish(self, header: bytes) -> None:
+        """Replace the first bytes with `header`, and create the object."""
+        self._first_part[: len(header)] = header
         if not self._upload_id:
             self._client.call("put_object", **self._object, Body=self._first_part)
             return

@@ -130,8 +130,10 @@ class PageWriter:
         _, *offsets = accumulate(map(len, nodes), sub, initial=self._page_bytes)
         lower, upper = HEADER_BYTES + _OFFSET_BYTES * len(nodes), offsets[-1]
         number = self._allocate(kind, 1)
-        head = HEADER.pack(number, 0, kind, lower, upper) + struct.pack(f"={len(nodes)}H", *offsets)
-        self._write(head.ljust(upper, b"\0") + b"".join(reversed(nodes)))
+        header = HEADER.pack(number, 0, kind, lower, upper) + struct.pack(
+            f"={len(nodes)}H", *offsets
+        )
+        self._write(header.ljust(upper, b"\0") + b"".join(reversed(nodes)))
         return number
 
     def _write_overflow(self, value: bytes) -> int:

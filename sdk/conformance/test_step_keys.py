@@ -135,7 +135,7 @@ async def test_step_of_an_earlier_release_keeps_its_shared_key(
             if (
                 stored := partition.tasks.store.find(mailbox, task.id.rpartition("/")[2].encode())
             ) is not None:
-                stored.head.has_new_keys = False
+                stored.record.has_new_keys = False
                 partition.tasks.store.change(mailbox, stored, None)
 
     async def earlier_release(_: str, task: mq9.RunningTask) -> None:

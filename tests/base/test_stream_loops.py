@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker_node.protocols.jetstream.streams.stream_keys import subject_head_key, subject_key
+from broker_node.protocols.jetstream.streams.stream_keys import subject_key, subject_summary_key
 from broker_node.storage.layout import message_key
 from broker_node.storage.records import message_size, pack_message, with_checksum
 from mq9.nats.frames import Publish
@@ -98,25 +98,26 @@ def test_rows_of_messages_have_the_format(run: list[Publish], number: int, is_ad
 
 @given(st.dictionaries(SUBJECTS, st.tuples(NUMBERS, NUMBERS)), NUMBERS)
 def test_rows_of_subjects_are_read_until_corruption(
-    heads: dict[bytes, tuple[int, int]], number: int
+    summaries: dict[bytes, tuple[int, int]], number: int
 ) -> None:
     counters = {
-        subject: SimpleNamespace(last=last, total=total) for subject, (last, total) in heads.items()
+        subject: SimpleNamespace(last=last, total=total)
+        for subject, (last, total) in summaries.items()
     }
-    keys = [subject_head_key(number, subject) for subject in heads]
+    keys = [subject_summary_key(number, subject) for subject in summaries]
     wanted = [
         with_checksum(key, a.to_bytes(8) + b.to_bytes(8)) if b else None
-        for key, (a, b) in zip(keys, heads.values(), strict=True)
+        for key, (a, b) in zip(keys, summaries.values(), strict=True)
     ]
     for module in BOTH:
         rows: dict[bytes, bytes | None] = {}
-        assert module.pack_heads(rows, number, counters) == sum(
+        assert module.pack_summaries(rows, number, counters) == sum(
             map(len, [*keys, *filter(None, wanted)])
         )
         assert rows == dict(zip(keys, wanted, strict=True))
         for corrupt in (b"", with_checksum(b"other", bytes(16)), with_checksum(b"k", bytes(17))):
-            found = module.read_heads([*keys, b"k", b"l"], [*wanted, corrupt, None])
-            assert found == [head if head[1] else (0, 0) for head in heads.values()]
+            found = module.read_summaries([*keys, b"k", b"l"], [*wanted, corrupt, None])
+            assert found == [summary if summary[1] else (0, 0) for summary in summaries.values()]
 
 
 @given(RUNS, st.sampled_from((-1, 1, 2)))
@@ -150,7 +151,7 @@ def test_staged_messages_settle_in_the_same_way(run: list[Publish], limit: int) 
         ("write_frames", b"", b"1", ([1], [1], [1], [1])),
         ("stream_messages", [None], 1),
         ("pack_stream_rows", {}, {}, 1, {1: None}, True),
-        ("pack_heads", {}, 1, {b"a": None}),
+        ("pack_summaries", {}, 1, {b"a": None}),
         ("pack_stream_rows", {}, {}, 1, {-1: StoredMessage(1, 0, b"", b"", b"", b"", b"")}, True),
         ("stage_messages", {}, [None], 1, 1, ({}, {}, {}, {})),
         (
@@ -160,9 +161,9 @@ def test_staged_messages_settle_in_the_same_way(run: list[Publish], limit: int) 
             {1: StoredMessage(1, 0, b"", b"", b"", b"", b"")},
             True,
         ),
-        ("pack_heads", {}, 1, {"a": SimpleNamespace(last=1, total=1)}),
-        ("read_heads", [b""], []),
-        ("read_heads", [1], [b""]),
+        ("pack_summaries", {}, 1, {"a": SimpleNamespace(last=1, total=1)}),
+        ("read_summaries", [b""], []),
+        ("read_summaries", [1], [b""]),
     ],
 )
 def test_wrong_arguments_raise(arguments: tuple[Any, ...]) -> None:

@@ -88,13 +88,13 @@ class ClientConnection(asyncio.Protocol):
         reply_subject = self._inbox + token
         if headers:
             header = header_block(headers)
-            head = b"HPUB $mq9.AI.%b %b %d %d\r\n" % (
+            control_line = b"HPUB $mq9.AI.%b %b %d %d\r\n" % (
                 command.encode(),
                 reply_subject,
                 len(header),
                 len(header) + len(payload),
             )
-            self.write(head + header + payload + b"\r\n")
+            self.write(control_line + header + payload + b"\r\n")
         else:
             self.write(
                 b"PUB $mq9.AI.%b %b %d\r\n" % (command.encode(), reply_subject, len(payload))

@@ -9,7 +9,7 @@ PLANNED_S: Final = 1.0
 KILLED_S: Final = 3.0
 IDLE_S: Final = 30.0
 IDLE_GOAL_PERCENT: Final = 10
-HEAD: Final = (
+HEADER: Final = (
     "| scenario | acknowledged | lost | longest wait: Python client | nats-py | goal | remark |",
     "| --- | --- | --- | --- | --- | --- | --- |",
 )
@@ -20,7 +20,7 @@ class Results:
         folder.mkdir(parents=True)
         self.folder = folder
         self.table = folder / "table.md"
-        self.table.write_text("".join(f"{line}\n" for line in HEAD))
+        self.table.write_text("".join(f"{line}\n" for line in HEADER))
 
     def add(self, *cells: object) -> None:
         with self.table.open("a") as file:

@@ -45,16 +45,16 @@ def encode(conversation: list[Request]) -> bytes:
     """The bytes that a client writes for the requests. Request N gets its reply on _INBOX.N."""
     parts = [b"SUB _INBOX.* 1\r\n"]
     for number, (command, header, body) in enumerate(conversation):
-        head = b"$mq9.AI.%b _INBOX.%d" % (command, number)
+        control_line = b"$mq9.AI.%b _INBOX.%d" % (command, number)
         if header:
             parts.append(
-                b"HPUB %b %d %d\r\n" % (head, len(header), len(header) + len(body))
+                b"HPUB %b %d %d\r\n" % (control_line, len(header), len(header) + len(body))
                 + header
                 + body
                 + b"\r\n"
             )
         else:
-            parts.append(b"PUB %b %d\r\n" % (head, len(body)) + body + b"\r\n")
+            parts.append(b"PUB %b %d\r\n" % (control_line, len(body)) + body + b"\r\n")
     return b"".join(parts)
 
 

@@ -17,7 +17,7 @@ from broker_node.storage.journal import JOURNAL_FILE
 from mq9.lmdb_format.lmdb_file import DATA_FILE
 
 BLOCK_BYTES: Final = 4096
-HEAD_BLOCKS: Final = 2  # LMDB and the journal have their headers there
+HEADER_BLOCKS: Final = 2  # LMDB and the journal have their headers there
 
 Corruption = Callable[[Path, Path, Random], str]
 
@@ -77,7 +77,7 @@ def _choose_block(path: Path, old: Path, rng: Random) -> int:
     """A header, a recent write, or any block with content. Most blocks of a file are none of these, and are never read."""
     used = list(_used_blocks(path)) or [0]
     return rng.choice(
-        rng.choices([used[:HEAD_BLOCKS], _recent_blocks(path, old), used], [1, 3, 2])[0]
+        rng.choices([used[:HEADER_BLOCKS], _recent_blocks(path, old), used], [1, 3, 2])[0]
     )
 
 

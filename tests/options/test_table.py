@@ -27,18 +27,18 @@ DECISIONS: Final = ("yes", "reset", "over", "refused", "lost", "rejected")
 
 
 def _table(heading: str) -> list[list[str]]:
-    """The cells of the first table after a heading, without the line below its head."""
+    """The cells of the first table after a heading, without the line below its header."""
     table = re.search(r"(?m)(^\|.*\n)+", PAGE.partition(f"## {heading}\n")[2])
     assert table is not None
-    head, _, *rows = (
+    header, _, *rows = (
         [cell.strip() for cell in line.split("|")[1:-1]] for line in table[0].splitlines()
     )
-    return [head, *rows]
+    return [header, *rows]
 
 
-_HEAD, *_ROWS = _table("The table")
+_HEADER, *_ROWS = _table("The table")
 TABLE: Final = {
-    (row[0], event): cell for row in _ROWS for event, cell in zip(_HEAD[1:], row[1:], strict=True)
+    (row[0], event): cell for row in _ROWS for event, cell in zip(_HEADER[1:], row[1:], strict=True)
 }
 
 

@@ -39,9 +39,9 @@ def _stream(directory: Path, folder: Path) -> None:
     pages: list[bytes] = []
     with closing(HeldData(directory)) as data:
         data.hold()
-        head, _ = data.stream(pages.append, lambda _: None)
+        header, _ = data.stream(pages.append, lambda _: None)
     folder.mkdir()
-    (folder / DATA_FILE).write_bytes(head + b"".join(pages))
+    (folder / DATA_FILE).write_bytes(header + b"".join(pages))
 
 
 @pytest.mark.parametrize("page_bytes", [4096, 16384])
@@ -58,8 +58,8 @@ def test_lmdb_reads_and_changes_trees_of_each_shape(tmp_path: Path, page_bytes: 
     writer = PageWriter(pages.append, page_bytes)
     for name, rows in tables.items():
         writer.add_table(name, rows.items())
-    head = writer.finish()
-    (tmp_path / DATA_FILE).write_bytes(head + b"".join(pages))
+    header = writer.finish()
+    (tmp_path / DATA_FILE).write_bytes(header + b"".join(pages))
 
     assert lmdb.verify.verify(str(tmp_path / DATA_FILE)) == []  # type: ignore[no-untyped-call]
     with (

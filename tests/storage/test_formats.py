@@ -22,8 +22,8 @@ from broker_node.protocols.jetstream.streams.stream_keys import (
     copy_position_key,
     stream_schedule_key,
     stream_state_key,
-    subject_head_key,
     subject_key,
+    subject_summary_key,
 )
 from broker_node.protocols.kafka.offset_keys import kafka_offset_key
 from broker_node.storage import layout, object_rows, records
@@ -109,7 +109,9 @@ def _put_stream_rows(put: Callable[[Table, bytes, bytes], None]) -> None:
     put(
         Table.SUBJECT, stream_state_key(MAILBOX), layout.pack_u64(47) + layout.pack_u64(1) + b"once"
     )
-    put(Table.SUBJECT, subject_head_key(MAILBOX, b"a.b"), layout.pack_u64(7) + layout.pack_u64(1))
+    put(
+        Table.SUBJECT, subject_summary_key(MAILBOX, b"a.b"), layout.pack_u64(7) + layout.pack_u64(1)
+    )
     put(Table.SUBJECT, subject_key(MAILBOX, b"a.b", 7), b"")
     put(Table.SUBJECT, stream_schedule_key(MAILBOX, 7), encode((1_800_000_000_000, None)))
     put(
@@ -124,8 +126,8 @@ def _put_object_rows(put: Callable[[Table, bytes, bytes], None]) -> None:
     digest = object_rows.object_digest(b"box", b"0" * 32)
     put(
         Table.OBJECT,
-        object_rows.head_key(None, digest),
-        encode(object_rows.ObjectHead(b"box", MAILBOX, 9, 4, 1, 1, 1)),
+        object_rows.header_key(None, digest),
+        encode(object_rows.ObjectHeader(b"box", MAILBOX, 9, 4, 1, 1, 1)),
     )
     put(Table.OBJECT, object_rows.hold_key(None, digest, 0), encode(1))
     put(Table.OBJECT, object_rows.part_key(MAILBOX, 9, 0), b"file")

@@ -13,8 +13,8 @@ from broker_node.storage.records import (
     label,
     message_size,
     pack_message,
-    unpack_head,
     unpack_message,
+    unpack_metadata,
     verified_payload,
     with_checksum,
 )
@@ -44,7 +44,7 @@ def test_long_header_is_read_whole(size: int) -> None:
         StoredMessage(7, 0, b"h" * size, b"key", b"tags", b"reply", b"payload"),
     )
     record = pack_message(key, message)
-    assert (unpack_message(key, record), unpack_head(key, record).header) == (
+    assert (unpack_message(key, record), unpack_metadata(key, record).header) == (
         message,
         message.header,
     )

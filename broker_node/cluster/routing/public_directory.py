@@ -162,10 +162,10 @@ class PublicMailboxLists:
             if partition is None:
                 raise error("UNAVAILABLE", reason="some mailboxes are moving to another broker")
             commits.add(partition.durable.commit)
-            head = _SLOT.pack(slot)
-            after = request.after[_SLOT.size :] if request.after.startswith(head) else b""
+            prefix = _SLOT.pack(slot)
+            after = request.after[_SLOT.size :] if request.after.startswith(prefix) else b""
             if len(found) >= request.limit:
-                return _PageReply(found, head + after)
+                return _PageReply(found, prefix + after)
             of_slot: list[tuple[bytes, dict[str, Any]]] = []
             try:
                 page = Page(
@@ -179,9 +179,9 @@ class PublicMailboxLists:
                 next_page = yield from find_mailboxes(partition, page, of_slot)
             except StorageError as failure:
                 raise partition.client_error(failure) from failure
-            found += [(head + position, mailbox) for position, mailbox in of_slot]
+            found += [(prefix + position, mailbox) for position, mailbox in of_slot]
             if next_page:
-                return _PageReply(found, head + next_page)
+                return _PageReply(found, prefix + next_page)
             yield 1
         return _PageReply(found, b"")
 

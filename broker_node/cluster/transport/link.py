@@ -193,10 +193,10 @@ class BrokerLink:
         """
         if self.is_up:
             body = message.SerializeToString()
-            head = _TAGS[kind] + _varint(len(body))
+            prefix = _TAGS[kind] + _varint(len(body))
             lane = self._replication if kind in _REPLICATION else self._others
-            self._add(lane, len(head) + len(body))
-            lane.parts += (head, body)
+            self._add(lane, len(prefix) + len(body))
+            lane.parts += (prefix, body)
 
     def send_row(self, kind: str, row: msgspec.Struct, size: int) -> None:
         """Like `send`, for a row (routing/envelopes.py). Rows cost less: they are encoded together.

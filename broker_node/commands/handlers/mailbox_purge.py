@@ -26,7 +26,7 @@ from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, pack_u64, tier_range, unpack_message_key, unpack_u64
 from broker_node.storage.missing_objects import MissingObject
 from broker_node.storage.object_rows import ObjectRow
-from broker_node.storage.records import unpack_head
+from broker_node.storage.records import unpack_metadata
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.features import EVICTED_TASKS
 from mq9.errors import Mq9Error, NotFound, NotLoaded, error
@@ -111,11 +111,11 @@ def _remove_message(partition: Partition, mailbox: Mailbox, position: bytes, _: 
     row = mailbox.store.get(Table.MESSAGE, key)
     if row is None:
         return False
-    header = unpack_head(key, row).header
+    header = unpack_metadata(key, row).header
     has_task = header.startswith(TASK_START) and partition.is_needed(
         mailbox, task_in(header), msg_id
     )
-    if has_task and partition.tasks.get(mailbox, task_in(header)).head.cleanup_of:
+    if has_task and partition.tasks.get(mailbox, task_in(header)).record.cleanup_of:
         return False  # This very request may have caused the clean-up.
     if has_task:
         partition.tasks.cancel(
@@ -134,17 +134,17 @@ def _remove_message(partition: Partition, mailbox: Mailbox, position: bytes, _: 
 def _remove_task(partition: Partition, mailbox: Mailbox, task_id: bytes, user: str | None) -> bool:
     tasks = partition.tasks
     task = None if task_id in mailbox.staged.tasks else tasks.store.find(mailbox, task_id)
-    if task is None or not task.head.has_ended:
+    if task is None or not task.record.has_ended:
         return False
-    author = task.head.opening.author
+    author = task.record.opening.author
     if user is not None and (author is None or author.name != user):
         return False
     # A parent in this shard replies at once. The reply of another one counts for the next request.
-    if task.head.has_parent:
+    if task.record.has_parent:
         tasks.subtasks.check_parent(mailbox, task)
     if tasks.ranking.is_needed(mailbox, task):
         return False
-    if task.head.task_group and partition.feature_level >= EVICTED_TASKS:
+    if task.record.task_group and partition.feature_level >= EVICTED_TASKS:
         tasks.groups.on_evicted(mailbox, task)
     tasks.store.delete(mailbox, task, ignore_result)
     return True

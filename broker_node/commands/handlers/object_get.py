@@ -41,11 +41,11 @@ def handle(request: Request) -> None:
         mailboxes.audit.on_found(mailbox)
     objects, digest = mailboxes.large_objects, object_digest(request.argument, body.id.encode())
     for backend in (mailboxes.durable, mailboxes.memory):
-        head = objects.head(backend, request.argument, digest)
-        if head is None:
+        header = objects.header(backend, request.argument, digest)
+        if header is None:
             continue
         data = (
-            objects.read_part(backend, head, body.part)
+            objects.read_part(backend, header, body.part)
             if 0 <= body.part < OBJECT_PARTS_MAX
             else None
         )

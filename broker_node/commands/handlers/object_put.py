@@ -9,7 +9,7 @@ from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.overdraft import check_task_capacity
 from broker_node.mailbox.writing.unused import unused_of
-from broker_node.storage.object_rows import ObjectHead, object_digest
+from broker_node.storage.object_rows import ObjectHeader, object_digest
 from mq9.common.config.features import COUNTED_USERS, OBJECTS
 from mq9.common.config.limits import (
     OBJECT_BYTES_MAX,
@@ -37,8 +37,8 @@ def handle(request: Request) -> None:
     mailbox.check_not_stream()
     objects, backend = partition.mailboxes.large_objects, mailbox.backend
     digest = object_digest(mailbox.address, object_id)
-    head = objects.head(backend, mailbox.address, digest)
-    stored = objects.read_part(backend, head, part) if head is not None else None
+    header = objects.header(backend, mailbox.address, digest)
+    stored = objects.read_part(backend, header, part) if header is not None else None
     if stored is not None and stored != data:
         raise error(
             "INVALID_REQUEST",
@@ -46,10 +46,10 @@ def handle(request: Request) -> None:
         )
     with backend.commit.atomic():
         if stored is None:
-            _check_size(request, mailbox, head)
+            _check_size(request, mailbox, header)
             account = _check_capacity(request, mailbox)
             # Making space deletes expired data, which can include this object.
-            if head is not None and objects.head(backend, mailbox.address, digest) is None:
+            if header is not None and objects.header(backend, mailbox.address, digest) is None:
                 raise error("OBJECT_NOT_FOUND", reason="its earlier parts have expired")
             objects.put(mailbox, digest, part, data, account)
         backend.commit.then(request.finish)
@@ -79,15 +79,15 @@ def _parse_headers(header: bytes) -> tuple[bytes, int]:
     return object_id, int(part)
 
 
-def _check_size(request: Request, mailbox: Mailbox, head: ObjectHead | None) -> None:
+def _check_size(request: Request, mailbox: Mailbox, header: ObjectHeader | None) -> None:
     """Raise an error unless the object and the grant permit one more part."""
-    if head is not None and (head.is_closed or head.mailbox != mailbox.id):
+    if header is not None and (header.is_closed or header.mailbox != mailbox.id):
         raise error(
             "INVALID_REQUEST",
             reason="the object is complete, and takes no more parts; "
             "each file needs a new random id",
         )
-    size = len(request.payload) + (head.size if head is not None else 0)
+    size = len(request.payload) + (header.size if header is not None else 0)
     limit = min(OBJECT_BYTES_MAX, request.broker.settings.max_mailbox_bytes)
     if size > limit:
         failure = error("PAYLOAD_TOO_LARGE", size=size, limit=limit)
@@ -96,7 +96,7 @@ def _check_size(request: Request, mailbox: Mailbox, head: ObjectHead | None) -> 
         raise failure
     is_owner = bool(request.owner_hash)
     request.broker.access.check_upload(
-        request.author, mailbox.address, size, is_new=head is None, is_owner=is_owner
+        request.author, mailbox.address, size, is_new=header is None, is_owner=is_owner
     )
 
 
@@ -111,9 +111,9 @@ def _check_capacity(request: Request, mailbox: Mailbox) -> str | None:
     task = partition.tasks.store.find(mailbox, task_id) if is_for_task else None
     unused_max = max(partition.settings.max_mailbox_bytes, OVERDRAFT_BYTES_MIN) * _UNVERIFIED_SHARE
     # Uploads have no owner token. As for a signal, the id of an open task is the proof.
-    if task is not None and not task.head.has_ended:
+    if task is not None and not task.record.has_ended:
         check_task_capacity(partition.writer, mailbox, task, size)
-        if task.head.overdraft_bytes:
+        if task.record.overdraft_bytes:
             partition.tasks.store.stage(mailbox, task, None)
     elif is_for_task and unused_of(mailbox, account).size <= unused_max:
         partition.writer.check_overdraft(mailbox, size, _UNVERIFIED_SHARE)

@@ -66,10 +66,10 @@ def handle(request: Request) -> None:
         node_id = _oldest_asking_node(request, mailbox, task)
     # The cluster of a subtask's parent names the subtask by its node.
     named_node = node_id
-    if node_id == task.head.opening.node:
+    if node_id == task.record.opening.node:
         node_id = OWN_NODE
     node = (
-        own_node(mailbox, task.id, task.head)
+        own_node(mailbox, task.id, task.record)
         if node_id == OWN_NODE
         else latest_node(mailbox, task.id, node_id)
     )
@@ -78,7 +78,7 @@ def handle(request: Request) -> None:
 
     # The answer to a closed question is sent too, with a condition that always fails. It then
     # succeeds only if it is a repetition, which the mailbox recognizes by its idempotency id.
-    is_open = node_id in open_questions(task.head) and generation in (None, node.asked_at)
+    is_open = node_id in open_questions(task.record) and generation in (None, node.asked_at)
     if_generation = node.asked_at if is_open else _NO_GENERATION
     address, task_id = node.via or (node.address, node.task)
     answer_id = (
@@ -152,7 +152,7 @@ def _oldest_asking_node(request: Request, mailbox: Mailbox, task: Task) -> int:
     remembered = request.partition.writer.ids.find(mailbox, request_id) if request_id else None
     if remembered is not None:
         return remembered[0]
-    return next(iter(open_questions(task.head)), OWN_NODE)
+    return next(iter(open_questions(task.record)), OWN_NODE)
 
 
 def _remember(request: Request, mailbox: Mailbox, node: int) -> None:
@@ -167,5 +167,5 @@ def _on_answered(request: Request, task: Task, answer: Answer, failure: Mq9Error
     """Reply, without revealing the id of a descendant, which would permit access to it."""
     names_task = failure is not None and failure.code in _ERRORS_WITH_TASK_ID
     if names_task and answer.is_for_descendant:
-        failure = error("TASK_CHANGED", task=task.id.decode(), generation=task.head.generation)
+        failure = error("TASK_CHANGED", task=task.id.decode(), generation=task.record.generation)
     request.finish(failure)

@@ -154,8 +154,8 @@ def _states_of(body: TaskBulkRequest) -> frozenset[TaskState]:
 
 
 def _entry_of(task: Task) -> _Entry:
-    _, msg_id = task.head.first_message or (0, 0)
-    return _Entry(task.head.created_ms, msg_id, task.id)
+    _, msg_id = task.record.first_message or (0, 0)
+    return _Entry(task.record.created_ms, msg_id, task.id)
 
 
 class _Batch:
@@ -210,23 +210,23 @@ class _Batch:
 
     def _is_selected(self, task: Task) -> bool:
         """Return whether the action applies to a task that matches the filter."""
-        head, action = task.head, self._body.action
+        record, action = task.record, self._body.action
         # A task that can match again, such as a retried one that fails again, must not be changed
         # twice. So the time of its last change counts, and otherwise that of its creation.
-        task_time_ms = head.updated_ms if self._action.can_recur else head.created_ms
+        task_time_ms = record.updated_ms if self._action.can_recur else record.created_ms
         if task_time_ms > self._cursor.started_ms:
             return False
         if action == "resume" or action in DECISIONS:
-            return head.pause is not None
+            return record.pause is not None
         if action == "cancel":
             # A second operation must not stop the compensation that the first one has caused.
-            return not head.cleanup_of
+            return not record.cleanup_of
         if action == "retry":
-            return not head.moved_to
+            return not record.moved_to
         # A task that has ended after the start did not match a filter for its outcome then.
         wanted = self._body.filter
         is_by_outcome = wanted.state or wanted.error or wanted.error_group
-        has_ended_since = head.state in ENDED and head.updated_ms > self._cursor.started_ms
+        has_ended_since = record.state in ENDED and record.updated_ms > self._cursor.started_ms
         return not (is_by_outcome and has_ended_since)
 
     def _select(self, limit: int | None) -> Generator[int, None, list[_Entry]]:
@@ -344,6 +344,6 @@ class _Batch:
                     self._tasks.versions.resume(mailbox, task.id)
                 else:
                     self._tasks.decisions.decide(
-                        mailbox, task.id, body.action, if_generation=task.head.generation
+                        mailbox, task.id, body.action, if_generation=task.record.generation
                     )
                 mailbox.after_ack_commit(done)

@@ -74,7 +74,7 @@ def handle(request: Request) -> None:
         return
     task = partition.tasks.get(mailbox, task_id)
     check_retry(task, body.if_generation)
-    if task.head.cleanup_of:
+    if task.record.cleanup_of:
         reason = "a compensation task needs the input of the task that it undoes"
         raise error("INVALID_REQUEST", reason=reason)
     _check_choice(request, task, body)
@@ -84,7 +84,7 @@ def handle(request: Request) -> None:
     if offer.options.reference:
         attach_upload(request, offer)
     # The search for files can wait, and the checks above hold only for this generation.
-    plan = RetryPlan(task.head.generation, body.from_step)
+    plan = RetryPlan(task.record.generation, body.from_step)
     finish = partial(_admit_and_retry, request, task_id, plan, offer)
     if offer.options.files:
         find_input_files(request, offer, finish)
@@ -110,7 +110,7 @@ def _check_choice(request: Request, task: Task, body: TaskCorrectRequest) -> Non
     """Raise INVALID_REQUEST unless it is clear which recorded steps stay."""
     if body.keep_steps and body.from_step is not None:
         raise error("INVALID_REQUEST", reason="use either keep_steps or from_step")
-    if body.keep_steps and task.head.cleanup:
+    if body.keep_steps and task.record.cleanup:
         reason = "the steps cannot stay, because a compensation task undoes them; use from_step"
         raise error("INVALID_REQUEST", reason=reason)
     has_chosen = body.keep_steps or body.from_step is not None

@@ -48,9 +48,9 @@ def _count(request: Request, search: TaskSearch, cursor: _Cursor) -> Scan:
     states, errors = Counter(cursor.states), Counter(cursor.errors)
     for _ in range(TASK_SEARCH_CHUNKS):
         for task in search.next_tasks(request.mailbox()):
-            states[task.head.state] += 1
-            if task.head.state is TaskState.FAILED:
-                errors[error_group(task.head.reason)] += 1
+            states[task.record.state] += 1
+            if task.record.state is TaskState.FAILED:
+                errors[error_group(task.record.reason)] += 1
         yield CHUNK_ROWS
         if search.has_ended:
             break

@@ -44,11 +44,11 @@ def delete(request: Request, task_id: bytes, done: Done, *, request_id: bytes = 
     """Delete a task in steps. Raises an Mq9Error before any change if that is not possible now."""
     partition, tasks, mailbox = request.partition, request.partition.tasks, request.mailbox()
     task = tasks.get(mailbox, task_id)
-    if not task.head.has_ended:
+    if not task.record.has_ended:
         raise error("INVALID_REQUEST", reason="the task has not ended; cancel it first")
     tasks.cleanups.check_ended(mailbox, task)
     if partition.feature_level < TASK_LABELS:  # Older brokers do not know the notes of an erasure.
-        if task.staged or task.head.cancel_after is not None:
+        if task.staged or task.record.cancel_after is not None:
             raise error("UNAVAILABLE", reason="the task has just ended; retry")
         tasks.store.delete(mailbox, task, done)
         return

@@ -71,7 +71,7 @@ def handle(request: Request) -> None:
     running = partition.tasks.store.find(mailbox, task)
     assert running is not None
 
-    outputs, attempt = partition.mailboxes.outputs, running.head.attempt
+    outputs, attempt = partition.mailboxes.outputs, running.record.attempt
     output = outputs.find(mailbox, task, attempt) or Output(attempt)
     first = max(body.first or 1, output.first)
     withdraws_parts = first > output.first

@@ -29,7 +29,7 @@ from broker_node.mailbox.tasks.inputs import kept_input
 from broker_node.mailbox.tasks.task_store import (
     Task,
     TaskEvent,
-    TaskHead,
+    TaskRecord,
     TaskStore,
     keep_ms,
     snapshot_key,
@@ -83,22 +83,22 @@ def _check_not_undone(partition: Partition, mailbox: Mailbox, task: bytes, after
     New events get the same numbers again, and the client would skip them.
     """
     found = partition.tasks.store.find(mailbox, task)
-    if found is None or found.head.moved_to:
+    if found is None or found.record.moved_to:
         return
-    if after > found.head.generation:
+    if after > found.record.generation:
         raise error(
-            "TASK_CHANGED", task=task.decode("utf-8", "replace"), generation=found.head.generation
+            "TASK_CHANGED", task=task.decode("utf-8", "replace"), generation=found.record.generation
         )
 
 
 def _has_news(watch: TaskWatch, store: TaskStore, mark: str) -> bool:
     """Return whether the task has changed, or a question in its tree has opened or closed."""
-    head = store.durable_head(watch.mailbox, watch.task)
+    record = store.durable_record(watch.mailbox, watch.task)
     return (
-        head is None
-        or head.has_ended
-        or head.generation > watch.after
-        or questions_mark(head) != mark
+        record is None
+        or record.has_ended
+        or record.generation > watch.after
+        or questions_mark(record) != mark
     )
 
 
@@ -116,9 +116,9 @@ def _on_news(
     )
     if body.limit == 0 and not wants_more:
         try:
-            head = _durable_head(request, mailbox, task)
-            if head.result_size <= SCAN_ROW_BYTES:
-                fields = describe_task(task, head, request.partition.clock)
+            record = _durable_record(request, mailbox, task)
+            if record.result_size <= SCAN_ROW_BYTES:
+                fields = describe_task(task, record, request.partition.clock)
                 fields["events"] = ()
                 _respond(request, mailbox, task, fields, is_read=True)
                 return
@@ -132,28 +132,28 @@ def _on_news(
     )
 
 
-def _durable_head(request: Request, mailbox: Mailbox, task: bytes) -> TaskHead:
+def _durable_record(request: Request, mailbox: Mailbox, task: bytes) -> TaskRecord:
     """Return the durable state of a task. Raises an Mq9Error if the task does not exist."""
-    head = request.partition.tasks.store.get_durable(mailbox, task)
-    if not mailbox.groups_loaded and head.state is TaskState.WORKING:
+    record = request.partition.tasks.store.get_durable(mailbox, task)
+    if not mailbox.groups_loaded and record.state is TaskState.WORKING:
         # After a restart, the lease of the worker can end only once the groups are loaded. Loading
         # them can change the task, and that change is not durable yet, so the reply uses a copy.
-        head = copy(head)
+        record = copy(record)
         request.partition.groups.load(mailbox)
-    return head
+    return record
 
 
 def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest) -> Scan:
     """Collect all fields that the request asks for, and reply."""
     store = request.partition.tasks.store
-    head = _durable_head(request, mailbox, task)
-    fields = _state_fields(request, mailbox, task, head, body)
+    record = _durable_record(request, mailbox, task)
+    fields = _state_fields(request, mailbox, task, record, body)
 
     limit = bounded("limit", body.limit, _EVENTS_DEFAULT, 0, TASK_EVENTS_MAX)
     after = min(body.after or 0, _GENERATION_MAX)
     # The events get one half of the reply, and their messages the other half.
     found = (
-        store.read_events(mailbox, task, after, head.generation, limit, FETCH_BYTES_MAX // 2)
+        store.read_events(mailbox, task, after, record.generation, limit, FETCH_BYTES_MAX // 2)
         if limit
         else []
     )
@@ -167,11 +167,11 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
         events.append(shown)
         if message_bytes_left <= 0:
             break  # The client gets the rest with `after`.
-    nodes_read = head.family.descendants if body.queue and head.family is not None else 0
+    nodes_read = record.family.descendants if body.queue and record.family is not None else 0
     yield len(found) + nodes_read + len(fields.get("questions", ()))
 
-    wants_signals = body.details or (body.why and head.has_ended)
-    if wants_signals and head.log is not None and head.log.signals:
+    wants_signals = body.details or (body.why and record.has_ended)
+    if wants_signals and record.log is not None and record.log.signals:
         fields |= yield from unread_signals(store, mailbox, task, request.partition.clock)
 
     if body.fence:
@@ -179,11 +179,11 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
         fields |= snapshot_fields(
             request.partition, mailbox, task, reads_objects=bool(body.objects)
         )
-        head = store.get_durable(mailbox, task)
-        fields |= _counts(head)
-        if not head.has_new_keys:
+        record = store.get_durable(mailbox, task)
+        fields |= _counts(record)
+        if not record.has_new_keys:
             fields["shared_keys"] = True
-        elif head.log is not None and head.log.round:
+        elif record.log is not None and record.log.round:
             # The worker needs the round for its keys, and reads it only if the task has steps.
             fields.setdefault("steps", 1)
 
@@ -195,22 +195,22 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
 
 
 def _state_fields(
-    request: Request, mailbox: Mailbox, task: bytes, head: TaskHead, body: TaskGetRequest
+    request: Request, mailbox: Mailbox, task: bytes, record: TaskRecord, body: TaskGetRequest
 ) -> dict[str, Any]:
     """Return the state of the task, with the optional fields that need no scan."""
-    fields = describe_task(task, head, request.partition.clock)
+    fields = describe_task(task, record, request.partition.clock)
     if body.why or body.details:
-        fields |= _why(request, mailbox, Task(task, head))
+        fields |= _why(request, mailbox, Task(task, record))
     if body.details:
-        fields |= _details(request, mailbox, Task(task, head))
+        fields |= _details(request, mailbox, Task(task, record))
     if body.expiry:
-        fields["expires_ms"] = _expires_ms(mailbox, head, request.partition.clock)
+        fields["expires_ms"] = _expires_ms(mailbox, record, request.partition.clock)
     if body.queue and request.is_receiver(mailbox):
-        fields |= _queue_fields(request, mailbox, Task(task, head))
+        fields |= _queue_fields(request, mailbox, Task(task, record))
     if body.questions_mark is not None:
-        questions = oldest_questions(mailbox, task, head, request.partition.clock)
-        fields |= {"questions": questions, "questions_mark": questions_mark(head)}
-        if len(questions) < len(open_questions(head)):
+        questions = oldest_questions(mailbox, task, record, request.partition.clock)
+        fields |= {"questions": questions, "questions_mark": questions_mark(record)}
+        if len(questions) < len(open_questions(record)):
             fields["more_questions"] = True
     return fields
 
@@ -219,25 +219,25 @@ def _why(request: Request, mailbox: Mailbox, task: Task) -> dict[str, Any]:
     """Return the fields that say why the task waits, and why this agent has it."""
     reasons = WaitExplainer(request.partition, mailbox, is_receiver=request.is_receiver(mailbox))
     fields = reasons.fields(task)
-    if (choice := task.head.opening.choice) is not None:
+    if (choice := task.record.opening.choice) is not None:
         fields["routing"] = visible_routing(request.access, choice.routing)
     return fields
 
 
-def _expires_ms(mailbox: Mailbox, head: TaskHead, clock: Clock) -> int:
+def _expires_ms(mailbox: Mailbox, record: TaskRecord, clock: Clock) -> int:
     """Return when the task will be removed. An open task is treated as if it ended now."""
-    ended_ms = head.updated_ms if head.has_ended else clock.wall_ms()
+    ended_ms = record.updated_ms if record.has_ended else clock.wall_ms()
     kept_until_ms = ended_ms + keep_ms(mailbox)
     if mailbox.definition.expires_ms:
         kept_until_ms = min(kept_until_ms, mailbox.definition.expires_ms)
     return shown_ms(clock, kept_until_ms)
 
 
-def _counts(head: TaskHead) -> dict[str, int]:
+def _counts(record: TaskRecord) -> dict[str, int]:
     """Return the numbers of steps and signals, without those that are 0."""
-    if head.log is None:
+    if record.log is None:
         return {}
-    counts = {"steps": head.log.count, "signals": head.log.signals}
+    counts = {"steps": record.log.count, "signals": record.log.signals}
     return {name: count for name, count in counts.items() if count}
 
 
@@ -253,27 +253,27 @@ def _queue_fields(request: Request, mailbox: Mailbox, task: Task) -> dict[str, b
 
 def _details(request: Request, mailbox: Mailbox, task: Task) -> dict[str, Any]:
     """Return the fields for somebody who inspects the task, without the empty ones."""
-    head, is_receiver = task.head, request.is_receiver(mailbox)
+    record, is_receiver = task.record, request.is_receiver(mailbox)
     first = request.partition.tasks.inputs.find(mailbox, task)
     fields: dict[str, Any] = {
         "agent": mailbox.definition.agent,
         "input": first and _message_fields(first),
         "attempts": attempts_of(
-            mailbox, task.id, head, request.partition.clock, is_receiver=is_receiver
+            mailbox, task.id, record, request.partition.clock, is_receiver=is_receiver
         ),
-        "children": head.family and head.family.descendants,
-        **_counts(head),
+        "children": record.family and record.family.descendants,
+        **_counts(record),
     }
     if is_receiver:
-        fields.update(cleanup=head.cleanup.decode(), cleanup_of=head.cleanup_of.decode())
-    if is_receiver and head.letter is not None:
+        fields.update(cleanup=record.cleanup.decode(), cleanup_of=record.cleanup_of.decode())
+    if is_receiver and record.letter is not None:
         fields["dead_letter"] = {
-            "mail_address": head.letter.address.decode("utf-8", "replace"),
-            "msg_id": head.letter.msg_id,
+            "mail_address": record.letter.address.decode("utf-8", "replace"),
+            "msg_id": record.letter.msg_id,
         }
     # The id of the parent permits reading it, so only a receiver of its mailbox learns it.
-    if head.opening.ancestors and request.author is not None:
-        address, parent = head.opening.ancestors[-1]
+    if record.opening.ancestors and request.author is not None:
+        address, parent = record.opening.ancestors[-1]
         may_read = request.broker.access.refusal(request.author, [Need("receive", address)]) is None
         if may_read and not request.partition.transfers.is_remote(address):
             fields["parent"] = {
@@ -328,10 +328,10 @@ def snapshot_fields(
     """
     objects = partition.mailboxes.large_objects
     snapshot = TaskStore.read_json(mailbox, task, TaskRow.SNAPSHOT)
-    head = partition.tasks.store.durable_head(mailbox, task)
+    record = partition.tasks.store.durable_record(mailbox, task)
     if snapshot is None:
         return {}
-    if head is None or not head.has_snapshot_object:
+    if record is None or not record.has_snapshot_object:
         return {"snapshot": snapshot}
     if reads_objects:
         return {"snapshot": snapshot, "snapshot_object": True}
@@ -376,55 +376,55 @@ def _message_fields(item: Fetched) -> dict[str, object]:
     }
 
 
-def describe_task(task: bytes, head: TaskHead, clock: Clock) -> dict[str, Any]:
+def describe_task(task: bytes, record: TaskRecord, clock: Clock) -> dict[str, Any]:
     """Return the state of a task as the fields of a reply."""
     fields: dict[str, Any] = {
         "task": task.decode(),
-        "state": head.state,
-        "generation": head.generation,
-        "attempt": head.attempt,
-        "created_ms": shown_ms(clock, head.created_ms),
-        "updated_ms": shown_ms(clock, head.updated_ms),
+        "state": record.state,
+        "generation": record.generation,
+        "attempt": record.attempt,
+        "created_ms": shown_ms(clock, record.created_ms),
+        "updated_ms": shown_ms(clock, record.updated_ms),
     }
-    if head.reason:
-        fields["reason"] = head.reason
-    if head.failed_attempts:
-        fields["failed_attempts"] = head.failed_attempts
-    if head.keyed_question is not None and head.question_id:
-        fields["question_id"] = head.question_id
-    if head.opening.session:
-        fields["session"] = head.opening.session.decode("utf-8", "replace")
-    if head.deadline_ms:
-        fields["deadline_ms"] = shown_ms(clock, head.deadline_ms)
-    if head.delayed_ms:
-        fields["due_ms"] = shown_ms(clock, head.delayed_ms)
-    if head.moved_to:
-        fields["moved_to"] = head.moved_to.decode("utf-8", "replace")
-    if usage := head.usage:
+    if record.reason:
+        fields["reason"] = record.reason
+    if record.failed_attempts:
+        fields["failed_attempts"] = record.failed_attempts
+    if record.keyed_question is not None and record.question_id:
+        fields["question_id"] = record.question_id
+    if record.opening.session:
+        fields["session"] = record.opening.session.decode("utf-8", "replace")
+    if record.deadline_ms:
+        fields["deadline_ms"] = shown_ms(clock, record.deadline_ms)
+    if record.delayed_ms:
+        fields["due_ms"] = shown_ms(clock, record.delayed_ms)
+    if record.moved_to:
+        fields["moved_to"] = record.moved_to.decode("utf-8", "replace")
+    if usage := record.usage:
         fields["usage"] = usage
-    if head.object_bytes is not None:
+    if record.object_bytes is not None:
         fields["result_object"] = True
-    if head.has_result_files:
+    if record.has_result_files:
         fields["result_files"] = True
-    if head.log is not None or head.has_lost_output:
-        fields |= _journal_fields(head)
-    has_names = head.labels is not None or head.running
-    return _with_names(fields, head) if has_names else fields
+    if record.log is not None or record.has_lost_output:
+        fields |= _journal_fields(record)
+    has_names = record.labels is not None or record.running
+    return _with_names(fields, record) if has_names else fields
 
 
-def _journal_fields(head: TaskHead) -> dict[str, Any]:
+def _journal_fields(record: TaskRecord) -> dict[str, Any]:
     """Return the fields for an evicted journal or output, and for replay warnings."""
-    fields = {"trimmed": head.is_trimmed, "warnings": head.warnings}
+    fields = {"trimmed": record.is_trimmed, "warnings": record.warnings}
     return {name: value for name, value in fields.items() if value}
 
 
-def _with_names(fields: dict[str, Any], head: TaskHead) -> dict[str, Any]:
+def _with_names(fields: dict[str, Any], record: TaskRecord) -> dict[str, Any]:
     """Add the caller's msg_id and tags, and the names of the steps that the worker is running."""
-    if (labels := head.labels) is not None:
+    if (labels := record.labels) is not None:
         if labels.idempotency_id:
             fields["msg_id"] = labels.msg_id.decode("utf-8", "replace")
         if labels.tags:
             fields["tags"] = labels.tags.decode("utf-8", "replace").split(",")
-    if head.running and head.attempts and head.attempts[-1].outcome is None:
-        fields["running"] = head.running
+    if record.running and record.attempts and record.attempts[-1].outcome is None:
+        fields["running"] = record.running
     return fields

@@ -56,7 +56,7 @@ def handle(request: Request) -> None:
     if is_sealed is None:
         request.respond(success())  # The task is not part of a conversation.
         return
-    is_remote = partition.transfers.is_remote(task.head.opening.session)
+    is_remote = partition.transfers.is_remote(task.record.opening.session)
     if partition.feature_level < (REMOTE_TASKS if is_remote else CONVERSATIONS):
         request.respond(success(unsupported=True))
         return
@@ -84,7 +84,7 @@ def _is_sealed_turn(partition: Partition, mailbox: Mailbox, task: Task) -> bool 
     A plain task is a turn only if it has a context, which proves that its caller may read the
     session.
     """
-    if not task.head.opening.session or task.head.cleanup_of:
+    if not task.record.opening.session or task.record.cleanup_of:
         return None
     for is_sealed in (False, True):
         if partition.tasks.turns.has(mailbox, task, is_sealed=is_sealed):
@@ -100,7 +100,7 @@ def _read(
     request: Request, body: TaskHistoryRequest, mailbox: Mailbox, task: Task, *, is_sealed: bool
 ) -> None:
     """Reply with entries. With `enter`, a turn that must wait for earlier ones gets `waits`."""
-    partition, session = request.partition, task.head.opening.session
+    partition, session = request.partition, task.record.opening.session
     after = bounded("after", body.after, 0, 0, 1 << 62)
     with mailbox.backend.commit.atomic():
         partition.tasks.turns.add_late(mailbox, task, is_sealed=is_sealed)
@@ -109,7 +109,7 @@ def _read(
         mailbox.backend.commit.then(request.finish, success(session=session.decode(), waits=True))
         return
     if partition.transfers.is_remote(session):
-        age_ms = max(partition.clock.wall_ms() - task.head.created_ms, 0)
+        age_ms = max(partition.clock.wall_ms() - task.record.created_ms, 0)
         call = RemoteHistory(mailbox.address, is_sealed, after, age_ms, tuple(body.drop or ()))
         _ask_peer(request, session, call, request.respond)
         return
@@ -118,7 +118,7 @@ def _read(
         mailbox.address,
         is_sealed,
         after,
-        submitted_ms=task.head.created_ms,
+        submitted_ms=task.record.created_ms,
         actor=request.actor,
         names_tasks=is_sealed and partition.feature_level >= SEALED_COPIES,
         drop=tuple(body.drop or ()),
@@ -148,10 +148,10 @@ def _append(
         task=body.of_task.encode() if body.of_task else task.id,
     )
     ticket = request.guard_ticket = request.guard_ticket or GuardTicket()
-    if partition.transfers.is_remote(task.head.opening.session):
+    if partition.transfers.is_remote(task.record.opening.session):
         _append_at_peer(request, body, task, entry, ticket)
         return
-    transfer = partition.entries.admit(mailbox, task.head.opening, entry, ticket)
+    transfer = partition.entries.admit(mailbox, task.record.opening, entry, ticket)
 
     def change(done: Done) -> None:
         partition.tasks.check_fence(mailbox, task.id, parse_fence(body.fence))
@@ -189,7 +189,7 @@ def _append_at_peer(
             raise error("PAYLOAD_TOO_LARGE", size=entry.link.size, limit=PAYLOAD_BYTES_HARD_MAX)
         content = partition.mailboxes.large_objects.content(mailbox.backend, entry.link)
         entry = entry._replace(value=content, link=None)
-    transfer = partition.entries.admit(mailbox, task.head.opening, entry, ticket)
+    transfer = partition.entries.admit(mailbox, task.record.opening, entry, ticket)
 
     def on_stored(reply: bytes) -> None:
         partition.check_open()

@@ -78,7 +78,7 @@ def _list(request: Request, mailbox: Mailbox, body: TaskListRequest, search: Tas
 def _entry(
     partition: Partition, mailbox: Mailbox, task: Task, reasons: WaitExplainer | None
 ) -> dict[str, Any]:
-    entry = describe_task(task.id, task.head, partition.clock)
+    entry = describe_task(task.id, task.record, partition.clock)
     if reasons is None:
         return entry
     if preview := _preview(partition, mailbox, task):

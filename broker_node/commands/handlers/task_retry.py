@@ -82,7 +82,7 @@ def handle(request: Request) -> None:
     task = task_in(request)
     request.partition.check_level(SUBTASKS, "tasks that run again")
     found = request.partition.tasks.store.find(request.mailbox(), task)
-    if found is not None and found.head.quarantine:
+    if found is not None and found.record.quarantine:
         commit_once(request, task, partial(_release, request, task, body.if_generation))
     else:
         retry_and_reply(request, task, RetryPlan(body.if_generation, body.from_step))
@@ -92,8 +92,8 @@ def _release(request: Request, task_id: bytes, if_generation: int | None, done: 
     """Give a held task to its workers. Needs an atomic block."""
     mailbox, tasks = request.mailbox(), request.partition.tasks
     task = tasks.get(mailbox, task_id)
-    if not task.head.quarantine or if_generation not in (None, task.head.generation):
-        raise error("TASK_CHANGED", task=task_id.decode(), generation=task.head.generation)
+    if not task.record.quarantine or if_generation not in (None, task.record.generation):
+        raise error("TASK_CHANGED", task=task_id.decode(), generation=task.record.generation)
     check_reviewer(request, task)
     tasks.reviews.release(mailbox, task)
     mailbox.backend.commit.then(done)
@@ -135,8 +135,8 @@ def _search(request: Request, task: bytes, name: str) -> Generator[int, None, _F
     while True:
         # Between two turns, the mailbox can be removed, or dropped from memory.
         mailbox = request.mailbox()
-        head = store.get_durable(mailbox, task)
-        rows, after = read_steps(mailbox, task, head.log or StepLog(0), after, STEP_PAGE_MAX)
+        record = store.get_durable(mailbox, task)
+        rows, after = read_steps(mailbox, task, record.log or StepLog(0), after, STEP_PAGE_MAX)
         number = number_of(rows, name)
         yield len(rows) + sum(map(len, rows)) // SCAN_ROW_BYTES
         is_last_page = not after
@@ -168,16 +168,16 @@ def commit_once(request: Request, task: bytes, change: Callable[[Done], None]) -
 
 def check_retry(task: Task, if_generation: int | None) -> None:
     """Raise an error unless the task is in a state from which it can run again."""
-    head = task.head
-    if not head.has_ended or if_generation not in (None, head.generation):
-        raise error("TASK_CHANGED", task=task.id.decode(), generation=head.generation)
-    if head.state is TaskState.COMPLETED or head.moved_to:
-        raise error("TASK_ENDED", task=task.id.decode(), state=head.state)
-    if head.erase_after is not None:
+    record = task.record
+    if not record.has_ended or if_generation not in (None, record.generation):
+        raise error("TASK_CHANGED", task=task.id.decode(), generation=record.generation)
+    if record.state is TaskState.COMPLETED or record.moved_to:
+        raise error("TASK_ENDED", task=task.id.decode(), state=record.state)
+    if record.erase_after is not None:
         raise error("TASK_NOT_FOUND", task=task.id.decode())
-    if head.is_trimmed:
+    if record.is_trimmed:
         raise evicted(task.id, "steps")
-    if head.cancel_after is not None:
+    if record.cancel_after is not None:
         raise error("UNAVAILABLE", reason="the subtasks are being canceled; retry")
 
 
@@ -185,11 +185,11 @@ def _first_dropped(task: Task, from_step: str | int | None, found: _FoundStep) -
     """Return the number of the first step to drop, or _KEEP_ALL. Raises for an unknown step."""
     if from_step is None:
         # A clean-up has undone what the steps did, so their results are no longer true.
-        return _DROP_ALL if task.head.cleanup else _KEEP_ALL
+        return _DROP_ALL if task.record.cleanup else _KEEP_ALL
     if not from_step:
         return _DROP_ALL
     if isinstance(from_step, int):
-        log = task.head.log
+        log = task.record.log
         if log is None or not any(first <= from_step <= last for first, last in log.ranges):
             raise error(
                 "INVALID_REQUEST", reason=f"the task has no step with the number {from_step}"
@@ -208,7 +208,7 @@ def input_offer(request: Request, task: Task, origin: Origin) -> Offer:
     """Return the stored input of a task as a new message. Raises INVALID_REQUEST if it is gone."""
     mailbox, tasks = request.mailbox(), request.partition.tasks
     first = tasks.inputs.find(mailbox, task)
-    place = task.head.first_message
+    place = task.record.first_message
     is_being_stored = first is None and place is not None and place[1] > mailbox.visible_id
     if is_being_stored:  # Another retry has just replaced the input.
         raise error("UNAVAILABLE", reason="the input of the task is being stored; retry")
@@ -249,7 +249,7 @@ def _stage(
     task = tasks.get(mailbox, task_id)
     check_retry(task, plan.if_generation)
     check_rerun(mailbox, task)
-    if task.head.task_group:
+    if task.record.task_group:
         partition.check_level(RESUMED_TASKS, "retries in task groups")
         tasks.groups.check_rerun(mailbox, task)
     tasks.cleanups.check_retry(mailbox, task, has_chosen_step=plan.from_step is not None)
@@ -263,12 +263,12 @@ def _stage(
     place = options.tier, mailbox.last_id
     # This applies even to a task without steps, which still needs new keys and new subtasks.
     if first_dropped != _KEEP_ALL and partition.feature_level >= STEPS:
-        drop_steps(mailbox, task.head.ensure_log(), first_dropped, partition.clock.wall_ms())
-        task.head.use_new_keys()
-    if corrected is not None and (log := task.head.log) is not None:
+        drop_steps(mailbox, task.record.ensure_log(), first_dropped, partition.clock.wall_ms())
+        task.record.use_new_keys()
+    if corrected is not None and (log := task.record.log) is not None:
         log.has_corrected_input = may_have_answer(mailbox, task.id, log)
         log.corrected_at = log.last if log.ranges else 0
-    task.head.retire_cleanup()
+    task.record.retire_cleanup()
     tasks.reruns.begin(mailbox, task, place, options.ttl_ms, reason=reason)
     if corrected is not None:
         tasks.sessions.copy_input(mailbox, task, corrected)

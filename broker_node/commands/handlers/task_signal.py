@@ -128,7 +128,7 @@ def check_content(
 
 def _first_header(request: Request, mailbox: Mailbox, task: Task) -> bytes:
     """Return the header of the task's first message, which may still be delayed."""
-    if task.head.delayed_ms:
-        return request.partition.delay_queue.read(mailbox, task.head.delay_id).header
+    if task.record.delayed_ms:
+        return request.partition.delay_queue.read(mailbox, task.record.delay_id).header
     first = request.partition.tasks.inputs.find(mailbox, task)
     return b"" if first is None else first.message.header

@@ -42,10 +42,10 @@ def handle(request: Request) -> None:
     after = bounded("after", body.after, 0, 0, NUMBER_MAX)
 
     def has_news() -> bool:
-        head = partition.tasks.store.durable_head(mailbox, task)
-        if head is None or head.has_ended:
+        record = partition.tasks.store.durable_record(mailbox, task)
+        if record is None or record.has_ended:
             return True
-        return head.log is not None and head.log.signals > after
+        return record.log is not None and record.log.signals > after
 
     def on_news(failure: Mq9Error | None) -> None:
         if failure is not None:

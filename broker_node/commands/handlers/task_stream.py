@@ -22,7 +22,7 @@ from broker_node.commands.task_names import task_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.ledger import evicted, missing_task
 from broker_node.mailbox.tasks.output import QUESTION, RESTART, Item, Output
-from broker_node.mailbox.tasks.task_store import TaskHead, TaskStore
+from broker_node.mailbox.tasks.task_store import TaskRecord, TaskStore
 from broker_node.mailbox.tasks.task_watches import TaskWatch
 from broker_node.mailbox.tasks.tree import open_questions, question_fields, read_node
 from broker_node.storage.layout import TaskRow
@@ -103,10 +103,10 @@ class _StreamReader:
 
     def wait(self, wait_ms: int) -> None:
         partition = self.request.partition
-        head = self._head()
-        if head is not None and head.state is TaskState.WORKING:
+        record = self._record()
+        if record is not None and record.state is TaskState.WORKING:
             # After a restart, the lease of the worker can end only once its group is loaded.
-            partition.groups.find(self.mailbox, head.group or "")
+            partition.groups.find(self.mailbox, record.group or "")
         watch = TaskWatch(
             self.mailbox,
             self.task,
@@ -118,43 +118,45 @@ class _StreamReader:
         )
         partition.tasks.watches.wait(watch, wait_ms)
 
-    def _head(self) -> TaskHead | None:
+    def _record(self) -> TaskRecord | None:
         """Return the durable state of the task; None if the task or its mailbox is gone."""
         if self.mailbox.is_removed:
             return None
-        return self.request.partition.tasks.store.durable_head(self.mailbox, self.task)
+        return self.request.partition.tasks.store.durable_record(self.mailbox, self.task)
 
     def _has_news(self) -> bool:
         """Return whether a reply would have items, or would end the output."""
-        head = self._head()
+        record = self._record()
         attempt, after, question, first = self.cursor
-        if head is None or head.has_ended or head.moved_to:
+        if record is None or record.has_ended or record.moved_to:
             return True
-        if after and attempt != head.attempt:
+        if after and attempt != record.attempt:
             return True
         if self.body.questions:
-            newest_question = next(reversed(open_questions(head).values()), 0)
+            newest_question = next(reversed(open_questions(record).values()), 0)
             if newest_question > question:
                 return True
-        output, _ = self._output(head)
+        output, _ = self._output(record)
         if output is None:
             return False
         has_void_parts = bool(after) and first < output.first
         last = output.last if self.body.typed else output.last_plain
         return has_void_parts or last > max(after, output.first - 1)
 
-    def _output(self, head: TaskHead) -> tuple[Output | None, int]:
+    def _output(self, record: TaskRecord) -> tuple[Output | None, int]:
         """Return the output of the latest attempt, and the bytes read from the store for it."""
         outputs = self.request.partition.mailboxes.outputs
-        in_memory = outputs.find(self.mailbox, self.task, head.attempt)
-        is_stored = head.has_ended or (head.output_size and head.attempts[-1].outcome is not None)
+        in_memory = outputs.find(self.mailbox, self.task, record.attempt)
+        is_stored = record.has_ended or (
+            record.output_size and record.attempts[-1].outcome is not None
+        )
         if in_memory is not None or not is_stored:
             return in_memory, 0
         row = TaskStore.read_json(self.mailbox, self.task, TaskRow.OUTPUT)
         if row is None:
             return None, 0
         stored = Output.from_row(bytes(row))
-        if stored.attempt != head.attempt:
+        if stored.attempt != record.attempt:
             return None, stored.size_bytes
         return stored, stored.size_bytes
 
@@ -170,65 +172,67 @@ class _StreamReader:
     def _reply(self) -> Scan:
         request, mailbox = self.request, self.mailbox
         request.partition.check_open()
-        head = self._head()
-        if head is None:
+        record = self._record()
+        if record is None:
             raise missing_task(mailbox, self.task)
-        if head.has_lost_output and self._output(head)[0] is None:
+        if record.has_lost_output and self._output(record)[0] is None:
             raise evicted(self.task, "live output")
-        items, cursor, size_bytes = self._items(head)
+        items, cursor, size_bytes = self._items(record)
         if self.body.questions or self.body.cursors:
             for item in items:
                 item.cursor = str(cursor._replace(number=item.number))
         if self.body.questions and not self.has_more:
-            cursor = self._add_questions(head, items, cursor)
+            cursor = self._add_questions(record, items, cursor)
         if items:
             omit_repeated_event(request, mailbox, self.task)
         else:
             request.event = None  # The client has read nothing.
-        moved = {"moved_to": head.moved_to.decode("utf-8", "replace")} if head.moved_to else {}
+        moved = {"moved_to": record.moved_to.decode("utf-8", "replace")} if record.moved_to else {}
         reply = success(
-            parts=items, next=str(cursor), ended=head.has_ended and not self.has_more, **moved
+            parts=items, next=str(cursor), ended=record.has_ended and not self.has_more, **moved
         )
         respond_after_move(request, mailbox, moved.get("moved_to", ""), reply)
         yield len(items) + (size_bytes + len(reply)) // SCAN_ROW_BYTES
 
-    def _items(self, head: TaskHead) -> tuple[list[Item], Cursor, int]:
+    def _items(self, record: TaskRecord) -> tuple[list[Item], Cursor, int]:
         """Return the reader's new parts, its next cursor, and the bytes read from the store."""
         attempt, after, question, first = self.cursor
-        output, size_bytes = (None, 0) if head.moved_to else self._output(head)
+        output, size_bytes = (None, 0) if record.moved_to else self._output(record)
         is_withdrawn = output is not None and first < output.first
         items: list[Item] = []
-        if attempt != head.attempt or head.moved_to or is_withdrawn:
+        if attempt != record.attempt or record.moved_to or is_withdrawn:
             if after:  # The reader has parts that are void now.
-                items.append(Item(RESTART, None, 0, head.attempt))
+                items.append(Item(RESTART, None, 0, record.attempt))
             after, first = 0, 1
-        if head.moved_to:
+        if record.moved_to:
             return items, Cursor(), 0  # The next agent counts its attempts from 1.
         if output is None:
-            return items, Cursor(head.attempt, after, question, first), size_bytes
+            return items, Cursor(record.attempt, after, question, first), size_bytes
 
         new_items, self.has_more = output.read(after, typed=bool(self.body.typed))
         if new_items:
             after = new_items[-1].number if self.has_more else output.last
-        cursor = Cursor(head.attempt, after, question, max(first, output.first))
+        cursor = Cursor(record.attempt, after, question, max(first, output.first))
         return items + new_items, cursor, size_bytes
 
-    def _add_questions(self, head: TaskHead, items: list[Item], cursor: Cursor) -> Cursor:
+    def _add_questions(self, record: TaskRecord, items: list[Item], cursor: Cursor) -> Cursor:
         """Append the open questions that are new to the reader, and return its next cursor."""
         new_questions = [
             (node_id, number)
-            for node_id, number in open_questions(head).items()
+            for node_id, number in open_questions(record).items()
             if number > cursor.question
         ]
         size_bytes = 0
         for node_id, number in new_questions[:_QUESTIONS_MAX]:
-            node = read_node(self.mailbox, self.task, head, node_id)
+            node = read_node(self.mailbox, self.task, record, node_id)
             cursor = cursor._replace(question=number)
             if node is not None and node.question:
                 clock = self.request.partition.clock
-                encoded = msgspec.json.encode(question_fields(node, clock, head))
+                encoded = msgspec.json.encode(question_fields(node, clock, record))
                 value = msgspec.Raw(encoded)
-                items.append(Item(QUESTION, value, cursor.number, head.attempt, cursor=str(cursor)))
+                items.append(
+                    Item(QUESTION, value, cursor.number, record.attempt, cursor=str(cursor))
+                )
                 size_bytes += len(encoded)
             if size_bytes >= TREE_PAGE_BYTES:
                 break

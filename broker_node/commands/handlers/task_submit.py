@@ -143,7 +143,7 @@ class _Submission:
         if request.partition.transfers.is_remote(offer.address):
             admit_then(request, [offer], self._on_admitted)  # The other cluster has the files.
             return
-        parent_input_id = parent.head.kept_id or parent.current
+        parent_input_id = parent.record.kept_id or parent.current
         admit_with_objects(request, [offer], parent_input_id, self._on_admitted)
 
     def _is_blocked_by_parent(self, offer: Offer, parent_options: TaskOptions) -> bool:

@@ -18,7 +18,7 @@ from broker_node.commands.request import Request
 from broker_node.commands.task_names import task_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.ledger import missing_task
-from broker_node.mailbox.tasks.task_store import OWN_NODE, TaskHead, TaskStore
+from broker_node.mailbox.tasks.task_store import OWN_NODE, TaskRecord, TaskStore
 from broker_node.mailbox.tasks.tree import (
     Node,
     node_name,
@@ -62,14 +62,14 @@ def handle(request: Request) -> None:
 
 
 def _reply(request: Request, mailbox: Mailbox, task: bytes, after: int) -> Scan:
-    head = None if mailbox.is_removed else TaskStore.read_head(mailbox, task)
-    if head is None:
+    record = None if mailbox.is_removed else TaskStore.read_record(mailbox, task)
+    if record is None:
         raise missing_task(mailbox, task)
     tasks: list[object] = []
     if not after:  # The first page begins with the task itself.
-        root = own_node(mailbox, task, head)
+        root = own_node(mailbox, task, record)
         yield from _add_times(mailbox, root)
-        tasks.append(_describe(request, head, root))
+        tasks.append(_describe(request, record, root))
 
     # Pages follow the ids of the nodes, and each page is then sorted by their positions.
     found: list[tuple[int, bytes]] = []
@@ -79,7 +79,7 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, after: int) -> Scan:
         if not nodes:
             break
         for node in nodes:
-            text = msgspec.json.encode(_describe(request, head, node))
+            text = msgspec.json.encode(_describe(request, record, node))
             found.append((node.position, text))
             size_bytes += len(text)
             after = node.id
@@ -106,8 +106,8 @@ def _add_times(mailbox: Mailbox, root: Node) -> Scan:
         yield _ROWS
 
 
-def _describe(request: Request, head: TaskHead, node: Node) -> dict[str, object]:
-    """Return the fields of one node. `head` is that of the task whose tree the client reads."""
+def _describe(request: Request, record: TaskRecord, node: Node) -> dict[str, object]:
+    """Return the fields of one node. `record` is that of the task whose tree the client reads."""
     shown = partial(shown_ms, request.partition.clock)
     fields = place_fields(node)
     fields.update(
@@ -116,7 +116,8 @@ def _describe(request: Request, head: TaskHead, node: Node) -> dict[str, object]
     fields["times"] = [{"state": state, "time_ms": shown(time_ms)} for state, time_ms in node.times]
     if node.id != OWN_NODE:
         fields.update(
-            parent="" if node.parent == head.opening.node else node_name(node.parent), key=node.key
+            parent="" if node.parent == record.opening.node else node_name(node.parent),
+            key=node.key,
         )
     # The id of a descendant permits access to it, so only a receiver of its mailbox learns it.
     if node.task and (
@@ -130,6 +131,6 @@ def _describe(request: Request, head: TaskHead, node: Node) -> dict[str, object]
         fields["usage"] = node.usage
     if node.wait:
         fields["waiting"] = node.wait
-    if node.question and not head.has_ended:
-        fields["question"] = question_fields(node, request.partition.clock, head)
+    if node.question and not record.has_ended:
+        fields["question"] = question_fields(node, request.partition.clock, record)
     return fields

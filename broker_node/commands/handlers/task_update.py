@@ -298,16 +298,17 @@ def reply_with_state(
     if failure is not None:
         request.fail(failure)
         return
-    head = request.partition.tasks.store.durable_head(mailbox, task)
-    if head is not None and not tasks and not mailbox.definition.pause:
+    record = request.partition.tasks.store.durable_record(mailbox, task)
+    if record is not None and not tasks and not mailbox.definition.pause:
         # Shortcut: the usual reply is formatted directly, without a dict and the JSON encoder.
         request.respond(
-            b'{"error":"","state":"%b","generation":%d}' % (head.state.encode(), head.generation)
+            b'{"error":"","state":"%b","generation":%d}'
+            % (record.state.encode(), record.generation)
         )
         return
     fields: dict[str, object] = {}
-    if head is not None:
-        fields.update(state=head.state, generation=head.generation)
+    if record is not None:
+        fields.update(state=record.state, generation=record.generation)
     if tasks:
         fields["tasks"] = tasks
     request.respond(success(**fields, **pause_notice(mailbox, request.partition.clock)))
@@ -317,13 +318,15 @@ def _reply_with_steps(
     request: Request, mailbox: Mailbox, task: bytes, tasks: list[str], failure: Mq9Error | None
 ) -> None:
     """Reply like `reply_with_state`, and add the end of the journal and the broker's time."""
-    head = request.partition.tasks.store.durable_head(mailbox, task) if failure is None else None
-    if head is None or head.log is None:
+    record = (
+        request.partition.tasks.store.durable_record(mailbox, task) if failure is None else None
+    )
+    if record is None or record.log is None:
         reply_with_state(request, mailbox, task, tasks, failure)
         return
     clock = request.partition.clock
     fields: dict[str, object] = {
-        "last_step": head.log.last,
+        "last_step": record.log.last,
         "now_ms": shown_ms(clock, clock.wall_ms()),
     }
     if tasks:
@@ -332,4 +335,4 @@ def _reply_with_steps(
         fields["journal"] = JOURNAL_FORMAT
     if mailbox.definition.pause:
         fields.update(pause_notice(mailbox, clock))
-    request.respond(success(state=head.state, generation=head.generation, **fields))
+    request.respond(success(state=record.state, generation=record.generation, **fields))

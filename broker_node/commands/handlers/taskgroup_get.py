@@ -17,7 +17,7 @@ import msgspec
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.task_groups import GroupHead, Question, watch_key
+from broker_node.mailbox.tasks.task_groups import GroupRecord, Question, watch_key
 from broker_node.mailbox.tasks.task_store import OWN_NODE
 from broker_node.mailbox.tasks.task_watches import TaskWatch
 from broker_node.mailbox.tasks.tree import question_fields, read_descendant
@@ -55,14 +55,14 @@ class _Page(NamedTuple):
     questions_after: int | None  # With None, the reply has the first questions, if there are any.
     has_subtasks: bool  # The reply includes the questions of descendants.
 
-    def unread_ends(self, head: GroupHead) -> int:
+    def unread_ends(self, record: GroupRecord) -> int:
         """Return how many ends follow `after`."""
         # A reader that wants only questions passes the greatest size of a group. It must get no
         # ends, although tasks that run again can make the list longer than that.
         wants_only_questions = (
             self.questions_after is not None and self.after == TASK_GROUP_TASKS_MAX
         )
-        return 0 if wants_only_questions else max(head.end_rows - self.after, 0)
+        return 0 if wants_only_questions else max(record.end_rows - self.after, 0)
 
 
 _requests: Final = msgspec.json.Decoder(TaskGroupGetRequest)
@@ -89,10 +89,10 @@ def handle(request: Request) -> None:
         groups.list_older_questions(mailbox, group)
 
     def has_news() -> bool:
-        head = groups.find(mailbox, group)
-        if head is None or head.has_ended or page.unread_ends(head):
+        record = groups.find(mailbox, group)
+        if record is None or record.has_ended or page.unread_ends(record):
             return True
-        latest = head.questions if page.has_subtasks else head.questions - head.of_subtasks
+        latest = record.questions if page.has_subtasks else record.questions - record.of_subtasks
         return page.questions_after is not None and latest > page.questions_after
 
     on_news = partial(_on_news, request, mailbox, group, page)
@@ -131,17 +131,19 @@ def _on_news(
         mailbox.backend.commit.then(on_durable)
 
 
-def _reply(request: Request, mailbox: Mailbox, group: bytes, head: GroupHead, page: _Page) -> Scan:
+def _reply(
+    request: Request, mailbox: Mailbox, group: bytes, record: GroupRecord, page: _Page
+) -> Scan:
     request.partition.check_open()
     groups = request.partition.tasks.groups
-    until = page.after + min(page.limit, page.unread_ends(head))
+    until = page.after + min(page.limit, page.unread_ends(record))
     ends = groups.read_ends(mailbox, group, page.after, until)
     if len(ends) < until - page.after:
         # The group has expired, or its mailbox was removed, while the request waited.
         raise error("TASK_NOT_FOUND", task="group " + group.decode())
 
-    has_ended = head.has_ended
-    if head.reruns and ends:
+    has_ended = record.has_ended
+    if record.reruns and ends:
         ends = [
             end
             for position, end in enumerate(ends, page.after)
@@ -149,22 +151,27 @@ def _reply(request: Request, mailbox: Mailbox, group: bytes, head: GroupHead, pa
         ]
         # For an ended group, clients stop at an empty page or at the position `sent`. If more ends
         # follow such a page, it must therefore say that the group has not ended.
-        looks_like_last_page = not ends or until >= head.sent
-        has_newer_rerun = groups.get(mailbox, group).reruns > head.reruns
-        if has_newer_rerun or (looks_like_last_page and until < head.end_rows):
+        looks_like_last_page = not ends or until >= record.sent
+        has_newer_rerun = groups.get(mailbox, group).reruns > record.reruns
+        if has_newer_rerun or (looks_like_last_page and until < record.end_rows):
             has_ended = False
 
     tasks = [{"index": end.index, "task": end.task.decode(), "state": end.state} for end in ends]
-    questions = _questions(request, mailbox, group, head, page)
+    questions = _questions(request, mailbox, group, record, page)
     yield page.limit if questions else until - page.after
-    status = {"count": head.count, "sent": head.sent, "states": head.states, "ended": has_ended}
+    status = {
+        "count": record.count,
+        "sent": record.sent,
+        "states": record.states,
+        "ended": has_ended,
+    }
     request.respond(
-        success(**status, canceled=head.is_canceled, tasks=tasks, next=until, **questions)
+        success(**status, canceled=record.is_canceled, tasks=tasks, next=until, **questions)
     )
 
 
 def _questions(
-    request: Request, mailbox: Mailbox, group: bytes, head: GroupHead, page: _Page
+    request: Request, mailbox: Mailbox, group: bytes, record: GroupRecord, page: _Page
 ) -> dict[str, object]:
     """Return the fields of the reply for the tasks that wait for an answer."""
     after = page.questions_after or 0
@@ -172,7 +179,7 @@ def _questions(
     kinds = [TaskGroupRow.QUESTION]
     if page.has_subtasks:
         kinds.append(TaskGroupRow.SUBTASK_QUESTION)
-    numbers = range(after + 1, head.questions + 1)
+    numbers = range(after + 1, record.questions + 1)
     found = sorted([numbered for kind in kinds for numbered in read(kind, numbers, page.limit)])
     if page.questions_after is None and not found:
         return {}
@@ -187,7 +194,7 @@ def _questions(
         size_bytes += len(text)
         last_number = number
     is_last_page = len(found) < page.limit
-    next_question = head.questions if is_last_page else last_number
+    next_question = record.questions if is_last_page else last_number
     return {"questions": questions, "next_question": next_question}
 
 

@@ -60,7 +60,7 @@ def _proxy_address(request: Request) -> bytes:
 
 def _round_of(request: Request, task: Task) -> int | None:
     """Return the round of a guest of the calling peer, or None for any other task."""
-    ancestors = task.head.opening.ancestors
+    ancestors = task.record.opening.ancestors
     if not ancestors:
         return None
     parent_address, parent_id = ancestors[-1]
@@ -161,7 +161,7 @@ def _reply_if_started(request: Request, start: Start, mark: StartMark) -> bool:
     if known_round is None:
         raise error("INVALID_REQUEST", reason="another task has the id of the subtask")
     is_new_round = start.round > known_round
-    if is_new_round and task.head.state in ENDED_WITHOUT_RESULT:
+    if is_new_round and task.record.state in ENDED_WITHOUT_RESULT:
         return False
 
     def on_committed(failure: Mq9Error | None) -> None:
@@ -171,7 +171,7 @@ def _reply_if_started(request: Request, start: Start, mark: StartMark) -> bool:
 
     with mailbox.backend.commit.atomic():
         if is_new_round:
-            task.head.adopt_opening(_for_round(request, task.head.opening, start))
+            task.record.adopt_opening(_for_round(request, task.record.opening, start))
             store.stage(mailbox, task, None)
         mark.stage()
         mailbox.backend.commit.then(on_committed)

@@ -67,8 +67,8 @@ def _owns(request: Request, mailbox: Mailbox, task_id: bytes) -> bool:
     task = tasks.store.find(mailbox, task_id) if is_task_id(task_id) else None
     if task is None:
         return True
-    if task.head.opening.author is not None:
-        return task.head.opening.author.name.encode() == peer
+    if task.record.opening.author is not None:
+        return task.record.opening.author.name.encode() == peer
     # Without access control, only the input names its sender.
     first = tasks.inputs.find(mailbox, task)
     if first is None:

@@ -185,7 +185,7 @@ class Schedules(PartitionPart):
         task = self._last_task(mailbox, schedule)
         if task is None:
             return {}
-        return {"last_task": schedule.last_task, "last_state": task.head.state}
+        return {"last_task": schedule.last_task, "last_state": task.record.state}
 
     def _last_task(self, mailbox: Mailbox, schedule: Schedule) -> Task | None:
         """Return the task of the latest run, if the mailbox still has it."""
@@ -568,7 +568,7 @@ class Schedules(PartitionPart):
     def _would_overlap(self, mailbox: Mailbox, schedule: Schedule) -> bool:
         """Return whether the schedule skips overlapping runs, and its latest task is open."""
         task = self._last_task(mailbox, schedule) if schedule.skips_overlap else None
-        return task is not None and not task.head.has_ended
+        return task is not None and not task.record.has_ended
 
     def _attempt(
         self, mailbox: Mailbox, name: bytes, schedule: Schedule, ticket: GuardTicket

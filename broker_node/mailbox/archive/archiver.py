@@ -47,8 +47,8 @@ from broker_node.storage.layout import (
 )
 from broker_node.storage.records import (
     MailboxState,
-    MessageHead,
-    unpack_head,
+    MessageMetadata,
+    unpack_metadata,
     unpack_state,
     with_checksum,
 )
@@ -216,7 +216,7 @@ class Archiver:
     @staticmethod
     def _created_ms(row: Row) -> int:
         try:
-            return unpack_head(*row).create_ms
+            return unpack_metadata(*row).create_ms
         except StorageError:
             return 0
 
@@ -241,19 +241,21 @@ class Archiver:
         existing = set(
             self.backend.store.keys(Table.MESSAGE, rows[0][0], rows[-1][0] + b"\0", len(rows))
         )
-        messages: dict[bytes, MessageHead] = {}
+        messages: dict[bytes, MessageMetadata] = {}
         size, archives_all = 0, mailbox.definition.archive
         for key, row in rows:
             if key not in existing or (mailbox.id, int.from_bytes(key[-8:])) in deleted:
                 continue
             try:
-                head = unpack_head(key, row)
+                metadata = unpack_metadata(key, row)
             except StorageError as corruption:
                 self.mailboxes.report_corruption(mailbox, corruption)
                 continue
-            may_change = head.expires_ms or head.key_bytes or head.header.startswith(TASK_START)
-            if not may_change and (archives_all or is_for_archive(head.header)):
-                messages[key] = head
+            may_change = (
+                metadata.expires_ms or metadata.key_bytes or metadata.header.startswith(TASK_START)
+            )
+            if not may_change and (archives_all or is_for_archive(metadata.header)):
+                messages[key] = metadata
                 size += len(row)
         if len(messages) * _SPARSE >= len(rows):
             self._stage(mailbox, tier, messages, size)
@@ -263,20 +265,22 @@ class Archiver:
         self._passed[mailbox.id, tier] = int.from_bytes(rows[-1][0][-8:])
 
     def _stage(
-        self, mailbox: Mailbox, tier: int, messages: dict[bytes, MessageHead], size: int
+        self, mailbox: Mailbox, tier: int, messages: dict[bytes, MessageMetadata], size: int
     ) -> None:
         """Replace messages by a block. `size` is the total size of their rows."""
-        heads = list(messages.values())
+        archived = list(messages.values())
         ids = [int.from_bytes(key[-8:]) for key in messages]
         ranges = ranges_of(ids)
-        content = pack_content(mailbox.id, tier, ranges, [head.payload for head in heads])
+        content = pack_content(
+            mailbox.id, tier, ranges, [metadata.payload for metadata in archived]
+        )
         batch = self.backend.commit.batch
         batch.update({Table.MESSAGE: dict.fromkeys(messages)})
         content_key = archive_content_key(mailbox.id, tier, ids[-1])
         batch.put(Table.ARCHIVE, content_key, with_checksum(content_key, content))
         self._new_key = archive_key(mailbox.id, tier, ids[-1])
         block = Block(
-            ranges, heads[0].create_ms, heads[-1].create_ms, len(content), digest_of(content)
+            ranges, archived[0].create_ms, archived[-1].create_ms, len(content), digest_of(content)
         )
         self.stage_block(mailbox, self._new_key, block, len(content) - size)
         self._count_archived(mailbox, len(messages))

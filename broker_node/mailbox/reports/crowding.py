@@ -17,7 +17,7 @@ from mq9.protocol.task_states import ASKING, TaskState
 
 def has_backlog(fetcher: Fetcher, mailbox: Mailbox, task: Task) -> bool:
     """Whether a free worker of the group of the task would get a message now."""
-    group = None if task.head.group is None else fetcher.groups.find(mailbox, task.head.group)
+    group = None if task.record.group is None else fetcher.groups.find(mailbox, task.record.group)
     if group is None:
         return False
     fair = fetcher.taker.fair
@@ -29,14 +29,14 @@ def has_successor(mailbox: Mailbox, task: Task) -> bool:
 
     A worker that only holds messages does not count, because it may be shutting down too.
     """
-    head = task.head
-    if not head.attempts:
+    record = task.record
+    if not record.attempts:
         return False
-    current_worker = (head.attempts[-1].worker, head.attempts[-1].version)
-    terms = terms_of(head)
+    current_worker = (record.attempts[-1].worker, record.attempts[-1].version)
+    terms = terms_of(record)
     requests = (poll.params for poll in responding_polls(mailbox))
     return any(
-        each.group == head.group
+        each.group == record.group
         and (each.worker, each.release.version) != current_worker
         and terms.admit(each.worker, each.release, each.owner)
         for each in requests
@@ -45,8 +45,8 @@ def has_successor(mailbox: Mailbox, task: Task) -> bool:
 
 def is_blocked(mailbox: Mailbox, task: Task) -> bool:
     """Whether a descendant may wait for a long time, or for the worker of the task."""
-    family = task.head.family
-    if family is None or not family.descendants or task.head.has_ended:
+    family = task.record.family
+    if family is None or not family.descendants or task.record.has_ended:
         return False
     is_called = has_submitted_subtask(mailbox)
     after = 0

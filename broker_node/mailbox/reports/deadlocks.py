@@ -68,8 +68,8 @@ def _held_tasks(group: Group) -> Iterator[bytes]:
 
 def _awaited_addresses(mailbox: Mailbox, task: bytes, before_ms: int) -> list[bytes]:
     """Return where descendants of a task have waited for a worker since `before_ms`."""
-    head = TaskStore.read_head(mailbox, task) if task else None
-    if head is None or head.family is None or not head.family.open_children:
+    record = TaskStore.read_record(mailbox, task) if task else None
+    if record is None or record.family is None or not record.family.open_children:
         return []
     nodes = read_nodes(mailbox, task, 0, _NODES_MAX)
     return sorted(

@@ -20,7 +20,7 @@ from mq9.protocol.task_states import ENDED, OUTCOMES, TaskState
 
 if TYPE_CHECKING:
     from broker_node.mailbox.model import Mailbox
-    from broker_node.mailbox.tasks.task_store import TaskHead
+    from broker_node.mailbox.tasks.task_store import TaskRecord
 
 READ_FLOWS: Final = b"$mq9.IN.TASK.FLOWS"
 STATES: Final = tuple(state.value for state in (TaskState.SUBMITTED, *OUTCOMES))
@@ -86,9 +86,9 @@ class Flows:
         self._flows: dict[_Key, Flow] = {}
         self._by_account: Counter[str] = Counter()
 
-    def add(self, mailbox: Mailbox, head: TaskHead, *, begins: bool) -> None:
+    def add(self, mailbox: Mailbox, record: TaskRecord, *, begins: bool) -> None:
         """Count a task if its new event begins or ends it."""
-        counters, opening, state = self._counters, head.opening, head.state
+        counters, opening, state = self._counters, record.opening, record.state
         ends = state in ENDED
         if not (begins or ends):
             return
@@ -98,12 +98,12 @@ class Flows:
             counters.tasks_failed += state == "failed"
             counters.tasks_rejected += state == "rejected"
             counters.tasks_canceled += state == "canceled"
-        if head.updated_ms // _INTERVAL_MS > self._number:
-            self._begin(head.updated_ms // _INTERVAL_MS)
+        if record.updated_ms // _INTERVAL_MS > self._number:
+            self._begin(record.updated_ms // _INTERVAL_MS)
         parent = opening.ancestors[-1][0] if opening.ancestors else b""
         user = "" if parent or opening.author is None else opening.author.name
         key = parent, user, mailbox.id
-        if key in self._flows or self._open(key, mailbox, head.updated_ms):
+        if key in self._flows or self._open(key, mailbox, record.updated_ms):
             counts = self._flows[key].counts
             counts["submitted"] += begins
             if ends:

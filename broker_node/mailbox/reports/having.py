@@ -7,7 +7,7 @@ from typing import Final
 from broker_node.mailbox.reports.unread import dead_letter_reason
 from broker_node.storage.interface import Store, Table
 from broker_node.storage.layout import mailbox_range
-from broker_node.storage.records import unpack_head
+from broker_node.storage.records import unpack_metadata
 from mq9.common.config.limits import SCAN_ROW_BYTES
 
 DEAD_LETTERS: Final = "dead_letters"
@@ -24,6 +24,6 @@ def look_for(having: str, store: Store, mailbox_id: int) -> tuple[bool, int]:
         work = _SEEK_ROWS + len(row) // SCAN_ROW_BYTES
         if having != DEAD_LETTERS:
             return True, work
-        reason = dead_letter_reason(unpack_head(key, row).header)
+        reason = dead_letter_reason(unpack_metadata(key, row).header)
         return reason not in (b"", b"policy"), work
     return False, _SEEK_ROWS

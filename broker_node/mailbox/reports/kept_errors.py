@@ -14,7 +14,7 @@ import msgspec
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.steps import Step, read_steps
-from broker_node.mailbox.tasks.task_store import Task, TaskHead, TaskStore
+from broker_node.mailbox.tasks.task_store import Task, TaskRecord, TaskStore
 from mq9.errors import StorageError
 from mq9.protocol.task_states import TaskState
 
@@ -30,7 +30,7 @@ _steps: Final = msgspec.json.Decoder(Step)
 
 def kept_error_advice(mailbox: Mailbox, task: Task) -> str:
     """Return the task's open notice with the remedies, or "" without one. Raises DATA_DAMAGED."""
-    log = task.head.log
+    log = task.record.log
     if log is None or not log.warnings:
         return ""
     if log.kept_error:
@@ -63,17 +63,17 @@ def check_deferred(
 
 def _keeps_error(mailboxes: Mailboxes, mailbox_id: int, task_id: bytes) -> bool:
     mailbox = mailboxes.by_mailbox_id(mailboxes.durable, mailbox_id)
-    if mailbox is None or (head := TaskStore.read_head(mailbox, task_id)) is None:
+    if mailbox is None or (record := TaskStore.read_record(mailbox, task_id)) is None:
         return False
-    is_deferring = _is_deferring(head, mailboxes.clock.wall_ms())
-    return is_deferring and bool(kept_error_advice(mailbox, Task(task_id, head)))
+    is_deferring = _is_deferring(record, mailboxes.clock.wall_ms())
+    return is_deferring and bool(kept_error_advice(mailbox, Task(task_id, record)))
 
 
-def _is_deferring(head: TaskHead, now_ms: int) -> bool:
+def _is_deferring(record: TaskRecord, now_ms: int) -> bool:
     """A short run between two delays counts too, or each one would interrupt the alert."""
-    if not head.attempts or head.wait is not None or head.pause is not None:
+    if not record.attempts or record.wait is not None or record.pause is not None:
         return False
-    attempt = head.attempts[-1]
-    if head.state is TaskState.WORKING:
+    attempt = record.attempts[-1]
+    if record.state is TaskState.WORKING:
         return now_ms - attempt.started_ms < _REPLAY_MS_MAX
-    return head.state is TaskState.SUBMITTED and head.failed_attempts <= attempt.failed_before
+    return record.state is TaskState.SUBMITTED and record.failed_attempts <= attempt.failed_before

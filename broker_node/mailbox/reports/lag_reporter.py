@@ -41,7 +41,7 @@ from broker_node.mailbox.reports.stuck import Sample, examine
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP, UnreadMailboxes
 from broker_node.mailbox.reports.waiting import AGENT_GONE
 from broker_node.mailbox.reports.watchlist import SEEK_ROWS, ChangedRows, Watchlist
-from broker_node.mailbox.tasks.task_store import TaskHead
+from broker_node.mailbox.tasks.task_store import TaskRecord
 from broker_node.mailbox.tasks.wait_terms import PAUSED
 from broker_node.storage.archive import ArchiveReader
 from broker_node.storage.interface import Row, Table
@@ -112,7 +112,7 @@ _CHUNK: Final = internal_bound("mailbox.lag_reporter.chunk", 250)
 _RANGES_MAX: Final = 1000  # Messages in further ranges of a group count as unacknowledged.
 # The dead letters of further failed tasks of a mailbox count as ordinary dead letters.
 _FAILED_MAX: Final = 1000
-_decode_head: Final = msgspec.msgpack.Decoder(TaskHead).decode
+_decode_record: Final = msgspec.msgpack.Decoder(TaskRecord).decode
 _decode_group: Final = msgspec.msgpack.Decoder(GroupRow).decode
 _decode_delivery: Final = msgspec.msgpack.Decoder(StoredDelivery).decode
 _decode_definition: Final = msgspec.msgpack.Decoder(Definition).decode
@@ -415,10 +415,10 @@ class LagReporter:
     def _count_letter(self, mailbox: int, task: bytes) -> Iterator[int]:
         """Count the dead letter of a failed task, so that both show as one problem."""
         yield 3 * SEEK_ROWS
-        key, counts = task_key(mailbox, task, TaskRow.HEAD), self._sums.task_letters
+        key, counts = task_key(mailbox, task, TaskRow.RECORD), self._sums.task_letters
         with suppress(StorageError):  # The next request for the corrupt task reports it.
             row = self._store.get(Table.TASK, key)
-            letter = _decode_head(verified_payload(key, row)).letter if row is not None else None
+            letter = _decode_record(verified_payload(key, row)).letter if row is not None else None
             if letter is None:
                 return
             dead = self._definition(letter.address)

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.task_store import TaskHead
+from broker_node.mailbox.tasks.task_store import TaskRecord
 from broker_node.mailbox.tasks.tree import open_questions, question_fields, read_node
 from mq9.common.base.clock import Clock
 from mq9.common.config.limits import TREE_PAGE_BYTES
@@ -19,21 +19,21 @@ from mq9.common.config.limits import TREE_PAGE_BYTES
 _QUESTIONS_MAX: Final = 100  # The limit of one reply. The rest follow when these are answered.
 
 
-def questions_mark(head: TaskHead) -> str:
+def questions_mark(record: TaskRecord) -> str:
     """Return a text that changes when a question opens or closes; "" if none is open."""
-    numbers = open_questions(head).values()
+    numbers = open_questions(record).values()
     return f"{max(numbers)}.{len(numbers)}" if numbers else ""
 
 
 def oldest_questions(
-    mailbox: Mailbox, task: bytes, head: TaskHead, clock: Clock
+    mailbox: Mailbox, task: bytes, record: TaskRecord, clock: Clock
 ) -> list[msgspec.Raw]:
-    """Return the oldest open questions as clients get them. `head` must be durable."""
+    """Return the oldest open questions as clients get them. `record` must be durable."""
     questions, size_bytes = [], 0
-    for node_id in islice(open_questions(head), _QUESTIONS_MAX):
-        node = read_node(mailbox, task, head, node_id)
+    for node_id in islice(open_questions(record), _QUESTIONS_MAX):
+        node = read_node(mailbox, task, record, node_id)
         if node is not None and node.question:
-            questions.append(msgspec.Raw(msgspec.json.encode(question_fields(node, clock, head))))
+            questions.append(msgspec.Raw(msgspec.json.encode(question_fields(node, clock, record))))
             size_bytes += len(questions[-1])
         if size_bytes >= TREE_PAGE_BYTES:
             break

@@ -22,13 +22,13 @@ _steps: Final = msgspec.json.Decoder(Step)
 
 def is_repeated(mailbox: Mailbox, task: Task) -> bool:
     """Whether an asking task repeats its question without new steps. Raises DATA_DAMAGED."""
-    first_ms = _first_asked_ms(mailbox, task) if task.head.attempt > REPEATS else None
+    first_ms = _first_asked_ms(mailbox, task) if task.record.attempt > REPEATS else None
     return first_ms is not None and not _has_step_after(mailbox, task, first_ms)
 
 
 def _first_asked_ms(mailbox: Mailbox, task: Task) -> int | None:
     """Return when the question before the last REPEATS ones was asked, if all are equal."""
-    latest = task.head.generation
+    latest = task.record.generation
     question, repeats = TaskStore.read_event(mailbox, task.id, latest), 0
     for generation in range(latest - 1, max(0, latest - _EVENTS_MAX), -1):
         event = TaskStore.read_event(mailbox, task.id, generation)
@@ -45,7 +45,7 @@ def _first_asked_ms(mailbox: Mailbox, task: Task) -> int | None:
 
 def _has_step_after(mailbox: Mailbox, task: Task, time_ms: int) -> bool:
     """Whether the task has recorded a step other than an answer after `time_ms`."""
-    log = task.head.log
+    log = task.record.log
     if log is None:
         return False
     # Each answer can have a row too, so read one row more than there are answers.

@@ -19,7 +19,7 @@ from broker_node.mailbox.reports.waiting import (
     Reason,
     WaitExplainer,
 )
-from broker_node.mailbox.tasks.task_store import Task, TaskHead, TaskStore
+from broker_node.mailbox.tasks.task_store import Task, TaskRecord, TaskStore
 from broker_node.storage.layout import SEQUENCE_BITS, unpack_task_order_key
 
 # The reasons that need a person, most important first: each can cause the later ones.
@@ -78,22 +78,24 @@ class Examination:
         self._reasons = WaitExplainer(partition, mailbox, is_receiver=False)
         self._found = list(self._examine())
 
-    def _examine(self) -> Iterator[tuple[TaskHead, Reason]]:
+    def _examine(self) -> Iterator[tuple[TaskRecord, Reason]]:
         for _, task in map(unpack_task_order_key, self._sample.keys):
-            head = TaskStore.read_head(self._mailbox, task)
-            if head is None:
+            record = TaskStore.read_record(self._mailbox, task)
+            if record is None:
                 continue
-            reason = self._reasons.of(Task(task, head))
+            reason = self._reasons.of(Task(task, record))
             if reason is None:
                 continue
             if KEPT_ERROR in reason:  # An earlier leader may have got its deferral.
-                self._tasks.note_deferred(self._mailbox, Task(task, head))
-            yield head, reason
+                self._tasks.note_deferred(self._mailbox, Task(task, record))
+            yield record, reason
 
     def stuck(self) -> Stuck | None:
         """Return the tasks that are stuck for the most important reason, if any."""
         codes = [
-            reason["code"] for head, reason in self._found if self._is_stuck(head, reason["code"])
+            reason["code"]
+            for record, reason in self._found
+            if self._is_stuck(record, reason["code"])
         ]
         if codes:
             code = min(codes, key=CODES.index)
@@ -101,16 +103,16 @@ class Examination:
         repeating = sum("repeated" in reason for _, reason in self._found)
         return self._sample.stuck(repeating, REPEATED_QUESTION)
 
-    def _is_stuck(self, head: TaskHead, code: str) -> bool:
-        is_old = self._now_ms - head.updated_ms >= STUCK_AFTER_MS
+    def _is_stuck(self, record: TaskRecord, code: str) -> bool:
+        is_old = self._now_ms - record.updated_ms >= STUCK_AFTER_MS
         if code == "retry":
-            return bool(head.reason) and (is_old or head.failed_attempts > 1)
+            return bool(record.reason) and (is_old or record.failed_attempts > 1)
         return is_old and code in CODES
 
     def holding(self) -> BlockedMailbox | None:
         """Return what the workers wait for, if tasks wait because all workers are busy."""
         busy = next(
-            (head for head, reason in self._found if reason["code"] == "workers_busy"), None
+            (record for record, reason in self._found if reason["code"] == "workers_busy"), None
         )
         group = None if busy is None else self._reasons.group_of(busy)
         return None if group is None else find_holding(self._mailbox, group, self._now_ms)

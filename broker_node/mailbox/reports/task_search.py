@@ -26,7 +26,7 @@ from broker_node.mailbox.tasks.labels import (
     read_identity,
     tag_prefix,
 )
-from broker_node.mailbox.tasks.task_store import Labels, Task, TaskHead, task_ids
+from broker_node.mailbox.tasks.task_store import Labels, Task, TaskRecord, task_ids
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import pack_u64, task_order_key, unpack_task_order_key
 from broker_node.storage.records import verified_payload
@@ -175,24 +175,27 @@ class TaskSearch:
             reasons = WaitExplainer(self._partition, mailbox, is_receiver=True)
         for position, task_id in rows:
             self.position = position
-            head = self._partition.tasks.store.read_head(mailbox, task_id) if task_id else None
-            if head is None:
+            record = self._partition.tasks.store.read_record(mailbox, task_id) if task_id else None
+            if record is None:
                 continue
-            task = Task(task_id, head)
+            task = Task(task_id, record)
             if self.matches(mailbox, task, reasons):
                 yield task
         self.has_ended = len(rows) < limit
 
     def matches(self, mailbox: Mailbox, task: Task, reasons: WaitExplainer | None = None) -> bool:
         """Whether a task matches the filter. The conditions that read more rows come last."""
-        head, wanted = task.head, self._wanted
-        if head.state not in self.states or not self._since_ms <= head.updated_ms <= self._until_ms:
+        record, wanted = task.record, self._wanted
+        if (
+            record.state not in self.states
+            or not self._since_ms <= record.updated_ms <= self._until_ms
+        ):
             return False
-        if wanted.warnings and not head.warnings:
+        if wanted.warnings and not record.warnings:
             return False
-        if wanted.session and wanted.session.encode() != head.opening.session:
+        if wanted.session and wanted.session.encode() != record.opening.session:
             return False
-        if not (self._has_labels(task) and self._has_error(head)):
+        if not (self._has_labels(task) and self._has_error(record)):
             return False
         if wanted.key and wanted.key != fair_key_of(self._partition, mailbox, task):
             return False
@@ -203,7 +206,7 @@ class TaskSearch:
 
     def _has_labels(self, task: Task) -> bool:
         """Whether the task matches the filters for tags, msg_id and id."""
-        labels = task.head.labels or _NO_LABELS
+        labels = task.record.labels or _NO_LABELS
         if self._tags and not self._tags.issubset(map(normalized_label, labels.tag_list)):
             return False
         if self._msg_id is not None and self._msg_id != normalized_label(labels.msg_id):
@@ -215,13 +218,13 @@ class TaskSearch:
         # The filter `id` can also name a task by its msg_id.
         return bool(labels.msg_id) and normalized_label(self._id) == normalized_label(labels.msg_id)
 
-    def _has_error(self, head: TaskHead) -> bool:
+    def _has_error(self, record: TaskRecord) -> bool:
         group = self._wanted.error_group
-        if group is not None and group != error_group(head.reason):
+        if group is not None and group != error_group(record.reason):
             return False
-        texts = [head.reason]
+        texts = [record.reason]
         # The reason of a pause is general. Only its calls name the step and the argument.
-        pause = head.pause
+        pause = record.pause
         if self._error and pause is not None and pause.call:
             texts += [pause.expected, pause.actual]
         return any(self._error in text.casefold() for text in texts)

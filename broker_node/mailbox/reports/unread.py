@@ -23,7 +23,7 @@ from broker_node.mailbox.model import HIDDEN_PREFIX, INTERNAL_PREFIX, STREAM_PRE
 from broker_node.mailbox.reports.watchlist import SEEK_ROWS, Watchlist
 from broker_node.storage.interface import Row, Store, Table
 from broker_node.storage.layout import mailbox_range, tier_range, unpack_u64
-from broker_node.storage.records import MailboxState, MessageHead, unpack_head, unpack_state
+from broker_node.storage.records import MailboxState, MessageMetadata, unpack_metadata, unpack_state
 from mq9.common.base.clock import Clock
 from mq9.errors import StorageError
 from mq9.protocol.headers import has, value
@@ -109,26 +109,26 @@ class UnreadMailboxes:
 
         # The mailbox can become old without a change, so the next round must visit it again.
         self.watchlist.add((start,))
-        heads = self._first_of_each_tier(mailbox, state)
-        reasons = [reason for head in heads if (reason := dead_letter_reason(head.header))]
+        firsts = self._first_of_each_tier(mailbox, state)
+        reasons = [reason for metadata in firsts if (reason := dead_letter_reason(metadata.header))]
         if reasons and len(letters) < MAILBOXES_MAX:
             letters[mailbox] = reasons[0] == b"policy"
-        is_unread = any(map(self._has_waited_for_reader, heads))
+        is_unread = any(map(self._has_waited_for_reader, firsts))
         if not is_unread or len(found) >= MAILBOXES_MAX:
             return
         if not self._has_archive(mailbox, state.address):
             found[mailbox] = sum(state.counts)
 
-    def _first_of_each_tier(self, mailbox: int, state: MailboxState) -> list[MessageHead]:
+    def _first_of_each_tier(self, mailbox: int, state: MailboxState) -> list[MessageMetadata]:
         """Return the oldest message of each priority. Rows are sorted by priority, not by age."""
-        heads: list[MessageHead] = []
+        firsts: list[MessageMetadata] = []
         for tier, count in enumerate(state.counts):
             if count:
                 start, stop = tier_range(mailbox, tier, 0, state.last_id)
                 rows = self._store.scan(Table.MESSAGE, start, stop, 1)
-                heads += [unpack_head(key, row) for key, row in rows]
-        return heads
+                firsts += [unpack_metadata(key, row) for key, row in rows]
+        return firsts
 
-    def _has_waited_for_reader(self, head: MessageHead) -> bool:
-        is_old = head.create_ms < self._clock.wall_ms() - UNREAD_MS
-        return is_old and not has(head.header, *_COPY_HEADERS)
+    def _has_waited_for_reader(self, metadata: MessageMetadata) -> bool:
+        is_old = metadata.create_ms < self._clock.wall_ms() - UNREAD_MS
+        return is_old and not has(metadata.header, *_COPY_HEADERS)

@@ -27,7 +27,7 @@ from broker_node.mailbox.reports.kept_errors import KEPT_ERROR, kept_error_advic
 from broker_node.mailbox.reports.repeated_questions import is_repeated
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP
 from broker_node.mailbox.routing.next_agent import handover_advice
-from broker_node.mailbox.tasks.task_store import Task, TaskHead
+from broker_node.mailbox.tasks.task_store import Task, TaskRecord
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.tasks.tree import latest_node, read_nodes
 from broker_node.mailbox.tasks.versions import releases_of
@@ -106,19 +106,19 @@ def _reason(code: str, text: str, **fields: object) -> Reason:
     return {"code": code, "text": text, **fields}
 
 
-def _for_children(head: TaskHead, count: int) -> Reason:
-    if head.family is not None and head.family.asked:
+def _for_children(record: TaskRecord, count: int) -> Reason:
+    if record.family is not None and record.family.asked:
         return _reason("answer", "a subtask waits for an answer")
     text = "waits for a subtask" if count == 1 else f"waits for {count} subtasks"
     return _reason(CHILDREN, text, children=count)
 
 
-def _for_gone_agent(head: TaskHead) -> Reason | None:
+def _for_gone_agent(record: TaskRecord) -> Reason | None:
     """Return the reason if the task's agent is gone, unless its caller chose to wait."""
-    choice = head.opening.choice
-    if not head.is_agent_gone or choice is None or choice.request is None:
+    choice = record.opening.choice
+    if not record.is_agent_gone or choice is None or choice.request is None:
         return None
-    if head.has_recorded_work:
+    if record.has_recorded_work:
         text = "its agent is gone; it waits for this agent, because another would repeat its steps"
         return _reason(AGENT_GONE, text, recorded_work=True)
     if choice.request.waits_for_offline:
@@ -157,7 +157,9 @@ class WaitExplainer:
     def fields(self, task: Task) -> dict[str, Any]:
         """Return the fields that the option `why` adds to a task in a reply."""
         reason = self.of(task)
-        pause = None if task.head.has_ended else self._mailbox.definition.current_pause(self._clock)
+        pause = (
+            None if task.record.has_ended else self._mailbox.definition.current_pause(self._clock)
+        )
         if pause is not None and reason is not None and reason["code"] != DELIVERY_PAUSED:
             reason["text"] += f"; {self._for_delivery_pause(pause)['text']}"
         fields = {
@@ -169,42 +171,42 @@ class WaitExplainer:
 
     def of(self, task: Task) -> Reason | None:
         """Return why the task waits, or None if it runs or has ended."""
-        head = task.head
-        if head.has_ended:
+        record = task.record
+        if record.has_ended:
             return None
-        if head.state in ASKING:
+        if record.state in ASKING:
             return self._for_question(task)
-        if head.pause is not None:
-            return self._for_pause(task, head.pause)
-        if head.wait is not None:
-            return self._for_wait(task, head.wait)
-        if head.not_before_ms > self._clock.wall_ms():
+        if record.pause is not None:
+            return self._for_pause(task, record.pause)
+        if record.wait is not None:
+            return self._for_wait(task, record.wait)
+        if record.not_before_ms > self._clock.wall_ms():
             return self._until(
-                "delayed", "the worker of the ended task can stop until", head.not_before_ms
+                "delayed", "the worker of the ended task can stop until", record.not_before_ms
             )
-        if head.delayed_ms:
-            return self._until("delayed", "delayed until", head.delayed_ms)
-        if head.quarantine:
+        if record.delayed_ms:
+            return self._until("delayed", "delayed until", record.delayed_ms)
+        if record.quarantine:
             return _reason("quarantined", "waits in a quarantine for a review")
         guard_waits = self._partition.mailboxes.access.guards.waits
         if text := guard_waits.text_for(self._mailbox.address, task.id):
             return _reason("guard", text if self._is_receiver else "waits for a guard")
-        if head.is_rejected:
+        if record.is_rejected:
             return _reason("moving", "the agent has rejected it, and the next agent gets it")
-        if not head.messages:  # A program uses this task only to keep its state.
+        if not record.messages:  # A program uses this task only to keep its state.
             return None
         return self._for_delivery(task)
 
     def _for_delivery(self, task: Task) -> Reason | None:
         """Return the reason for a task that has a message for a worker."""
-        head = task.head
+        record = task.record
         pause = self._mailbox.definition.current_pause(self._clock)
-        if pause is not None and head.state is not TaskState.WORKING:
+        if pause is not None and record.state is not TaskState.WORKING:
             return self._for_delivery_pause(pause)
-        group = self.group_of(head)
+        group = self.group_of(record)
         if group is None:
-            return self._no_worker(head)
-        return self._held_back(task, group) or self._in_line(head, group)
+            return self._no_worker(record)
+        return self._held_back(task, group) or self._in_line(record, group)
 
     def _for_delivery_pause(self, pause: DeliveryPause) -> Reason:
         text = f"delivery is paused ({pause.reason})" if pause.reason else "delivery is paused"
@@ -229,7 +231,7 @@ class WaitExplainer:
         if not self._is_receiver:
             return reason
         return reason | {
-            "version": task.head.attempts[-1].version,
+            "version": task.record.attempts[-1].version,
             "expected": pause.expected,
             "actual": pause.actual,
             "decisions": self._partition.tasks.decisions.possible(self._mailbox, task),
@@ -248,11 +250,11 @@ class WaitExplainer:
                 return _reason(SIGNAL, text, signals=wait.signals)
             reason = self._until(SIGNAL, f"{text} until", wait.until_ms)
             return reason | {"signals": wait.signals}
-        return self._with_missing_links(task, _for_children(task.head, len(wait.children)))
+        return self._with_missing_links(task, _for_children(task.record, len(wait.children)))
 
     def _with_missing_links(self, task: Task, reason: Reason) -> Reason:
         """Add the clusters that have an open descendant of the task, and cannot be reached."""
-        relatives, wait = self._partition.transfers.relatives, task.head.wait
+        relatives, wait = self._partition.transfers.relatives, task.record.wait
         unlinked = relatives.unlinked_clusters() if relatives is not None else set()
         if not unlinked:
             return reason
@@ -270,13 +272,13 @@ class WaitExplainer:
         text = f"{reason['text']}; there is no link to the cluster {' or '.join(names)}"
         return reason | {"text": text, "unlinked": names}
 
-    def group_of(self, head: TaskHead) -> Group | None:
+    def group_of(self, record: TaskRecord) -> Group | None:
         """Return the group that has the task, or will probably get it."""
-        return self._mailbox.groups.get(head.group or "", self._likely_group)
+        return self._mailbox.groups.get(record.group or "", self._likely_group)
 
     def _held_back(self, task: Task, group: Group) -> Reason | None:
         """Return why even a free worker would not get the task, if there is a reason."""
-        head = task.head
+        record = task.record
         delivery = group.separate_by_id().get(task.current)
         stored = group.stored.get(task.current)
         if stored is not None and stored.dead:
@@ -284,13 +286,13 @@ class WaitExplainer:
             if refusal := self._partition.mailboxes.stops.reason(MOVES, self._mailbox.address, ""):
                 return self._blocked(Obstacle("missing_grant", f"{text} lacks a grant", refusal))
             return _reason("moving", f"{text} is not stored yet")
-        if head.state is TaskState.WORKING:
+        if record.state is TaskState.WORKING:
             lease = delivery.lease if delivery is not None else None
             if lease is not None and lease.owner == NO_CONNECTION:
                 text = "its worker has disconnected, and may return until its lease ends"
                 return _reason("no_worker", text)
-            count = head.family.open_children if head.family is not None else 0
-            return self._with_missing_links(task, _for_children(head, count)) if count else None
+            count = record.family.open_children if record.family is not None else 0
+            return self._with_missing_links(task, _for_children(record, count)) if count else None
         if (
             delivery is not None
             and delivery.state == DELAYED
@@ -301,26 +303,28 @@ class WaitExplainer:
 
     def _for_delay(self, task: Task, due_ms: int) -> Reason:
         """Return the reason for a task whose message was returned with a delay."""
-        head = task.head
-        is_postponed = bool(head.attempts) and head.attempts[-1].outcome is TaskState.WORKING
+        record = task.record
+        is_postponed = bool(record.attempts) and record.attempts[-1].outcome is TaskState.WORKING
         if is_postponed:
-            text = f"waits ({head.reason}) until" if head.reason else "waits until"
+            text = f"waits ({record.reason}) until" if record.reason else "waits until"
             reason = self._until(SLEEP, text, due_ms)
             if advice := kept_error_advice(self._mailbox, task):
                 reason |= {"text": f"{reason['text']}; {advice}", KEPT_ERROR: True}
             return reason
         failure = ""
-        if head.reason:
-            failure = f"attempt {head.failed_attempts or head.attempt} has failed ({head.reason}); "
+        if record.reason:
+            failure = (
+                f"attempt {record.failed_attempts or record.attempt} has failed ({record.reason}); "
+            )
         return self._until("retry", f"{failure}next attempt at", due_ms)
 
     def _key_in_use(self, task: Task, group: Group) -> Reason | None:
         """Return the reason if other work has all places of the task's fair key."""
         places = self._partition.fetcher.taker.fair.fairness_of(self._mailbox, group).places
-        digest = digest_of(self._mailbox, *task.head.messages[0])
+        digest = digest_of(self._mailbox, *task.record.messages[0])
         if places is None:
             return None
-        has_place = task.current in places.holders or bool(task.head.held_key)
+        has_place = task.current in places.holders or bool(task.record.held_key)
         if has_place or not places.is_full(digest):
             return None
 
@@ -341,14 +345,14 @@ class WaitExplainer:
             )
         return _reason("key_in_use", f"its key {key} is in use by other work", key=key)
 
-    def _in_line(self, head: TaskHead, group: Group) -> Reason | None:
+    def _in_line(self, record: TaskRecord, group: Group) -> Reason | None:
         """Return why no worker has taken a task that is ready for one."""
-        if head.state is TaskState.WORKING:
+        if record.state is TaskState.WORKING:
             return None
         workers, rate = self._workers_of(group), self._mailbox.definition.rate_limit
         if not workers.is_present:
-            return self._no_worker(head)
-        if head.log is not None and head.log.journal > workers.journal:
+            return self._no_worker(record)
+        if record.log is not None and record.log.journal > workers.journal:
             return _reason("old_worker", "its journal needs a worker with a newer mq9 client")
         if self._partition.fetcher.taker.fair.paused_until_s(self._mailbox, group) is not None:
             text = f"the mailbox has a rate limit of {rate:g} per second"
@@ -373,8 +377,8 @@ class WaitExplainer:
         self._workers[group] = _Workers(is_present, working, journal)
         return self._workers[group]
 
-    def _no_worker(self, head: TaskHead) -> Reason:
-        if (reason := _for_gone_agent(head)) is not None:
+    def _no_worker(self, record: TaskRecord) -> Reason:
+        if (reason := _for_gone_agent(record)) is not None:
             return reason
         obstacle = self._partition.obstacle_of(self._mailbox)
         if obstacle is not None:

@@ -86,7 +86,7 @@ class Answers:
                 "INVALID_REQUEST",
                 reason="the task is sealed, so only the client that has submitted it can answer",
             )
-        author = task.head.opening.author if answer.is_for_descendant else None
+        author = task.record.opening.author if answer.is_for_descendant else None
         offer = Offer(
             _CHECKED, mailbox, answer.address, answer.header, b"", answer.payload, author=author
         )

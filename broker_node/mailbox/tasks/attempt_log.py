@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.task_store import Task, TaskHead, TaskStore, latest_row, put_row
+from broker_node.mailbox.tasks.task_store import Task, TaskRecord, TaskStore, latest_row, put_row
 from broker_node.mailbox.tasks.wait_terms import PAUSED
 from broker_node.storage.layout import TaskRow
 from mq9.common.base.clock import Clock, shown_ms
@@ -33,20 +33,20 @@ def put_traceback(mailbox: Mailbox, task: Task, text: str) -> None:
 
     The rows form a ring, so this replaces the oldest traceback.
     """
-    attempt = task.head.attempt
+    attempt = task.record.attempt
     row = msgspec.msgpack.encode((attempt, text))
     put_row(mailbox, task, TaskRow.TRACEBACK, attempt % TASK_ATTEMPTS_KEPT, row)
 
 
 def attempts_of(
-    mailbox: Mailbox, task: bytes, head: TaskHead, clock: Clock, *, is_receiver: bool
+    mailbox: Mailbox, task: bytes, record: TaskRecord, clock: Clock, *, is_receiver: bool
 ) -> list[dict[str, object]]:
     """Return the latest attempts as clients get them, without empty fields.
 
     Only a client that may receive from the mailbox gets workers and tracebacks.
     """
     attempts: list[dict[str, object]] = []
-    for attempt in head.attempts:
+    for attempt in record.attempts:
         fields: dict[str, object] = {
             "attempt": attempt.number,
             "started_ms": shown_ms(clock, attempt.started_ms),

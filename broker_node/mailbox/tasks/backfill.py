@@ -83,15 +83,18 @@ class LabelBackfill:
 
     def _index(self, mailbox: Mailbox, task_id: bytes) -> None:
         task = self._store.find(mailbox, task_id)
-        if task is None or task.head.labels is not None:
+        if task is None or task.record.labels is not None:
             return
-        if task.head.delayed_ms:
-            first_id, message = -task.head.delay_id, self._delays.read(mailbox, task.head.delay_id)
+        if task.record.delayed_ms:
+            first_id, message = (
+                -task.record.delay_id,
+                self._delays.read(mailbox, task.record.delay_id),
+            )
         elif (first := self._inputs.find(mailbox, task, may_have_expired=True)) is not None:
             first_id, message = first.msg_id, first.message
         else:
             return
-        given_id = id_in_header(task.head.opening, message.header)
+        given_id = id_in_header(task.record.opening, message.header)
         if message.tags or is_chosen(given_id):
             add_labels(mailbox, task, idempotency_id=given_id, tags=message.tags, first_id=first_id)
             self._store.stage(mailbox, task, None)

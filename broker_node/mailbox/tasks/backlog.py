@@ -45,6 +45,6 @@ async def routed_backlog(
                 continue
             task = store.find(mailbox, unpack_task_order_key(key)[1])
             # A delayed task has no message yet.
-            if task is not None and task.head.opening.choice is not None and task.head.messages:
-                message_ids[task.id] = task.head.messages[0][1]
+            if task is not None and task.record.opening.choice is not None and task.record.messages:
+                message_ids[task.id] = task.record.messages[0][1]
         start = rows[-1][0] + b"\0"

@@ -52,7 +52,7 @@ class Claims:
         `done` gets the usage of each tree that contains the task, with all claims. The root is
         first.
         """
-        places = [*task.head.opening.ancestors, (mailbox.address, task.id)]
+        places = [*task.record.opening.ancestors, (mailbox.address, task.id)]
         usages: list[Usage] = []
 
         def on_reply(failure: Mq9Error | None, body: bytes) -> None:
@@ -93,7 +93,7 @@ class Claims:
         task = self._store.find(mailbox, claim.task) if mailbox is not None else None
         if task is None:
             return Usage()
-        claims, stored = self._add(claim), task.head.usage or Usage()
+        claims, stored = self._add(claim), task.record.usage or Usage()
         own_claim, own_calls = claims.get(task.id, 0), stored_calls(task)
         below = max(sum(claims.values()) - own_claim, stored.model_calls - own_calls)
         return Usage(max(own_claim, own_calls) + below, stored.input_tokens, stored.output_tokens)
@@ -111,5 +111,5 @@ class Claims:
 
 def stored_calls(task: Task) -> int:
     """Return the number of model calls in the steps of the task itself."""
-    log = task.head.log
+    log = task.record.log
     return log.usage.model_calls if log is not None and log.usage else 0

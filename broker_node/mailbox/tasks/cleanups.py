@@ -17,7 +17,7 @@ from broker_node.mailbox.reading.attempts import OVERDUE
 from broker_node.mailbox.tasks.inputs import Inputs
 from broker_node.mailbox.tasks.labels import add_labels
 from broker_node.mailbox.tasks.step_log import StepLog, drop_steps
-from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskHead, TaskStore
+from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskRecord, TaskStore
 from broker_node.mailbox.writing.admission import BROKER, Offer, admit
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.object_rows import ObjectRow, message_link_key
@@ -46,8 +46,8 @@ class Cleanups:
 
     def on_unfinished(self, mailbox: Mailbox, task: Task) -> None:
         """Open the clean-up of a task that is being staged with an end other than `completed`."""
-        head = task.head
-        if head.log is None or not head.log.cleanup or head.cleanup or head.cleanup_of:
+        record = task.record
+        if record.log is None or not record.log.cleanup or record.cleanup or record.cleanup_of:
             return
         try:
             first = self._inputs.find(mailbox, task, may_have_expired=True)
@@ -55,7 +55,7 @@ class Cleanups:
             self._mailboxes.report_corruption(mailbox, failure)
             return
         if first is not None:
-            head.record_cleanup(self._open(mailbox, task, first))
+            record.record_cleanup(self._open(mailbox, task, first))
 
     def _open(self, mailbox: Mailbox, ended: Task, first: Fetched) -> bytes:
         """Open the clean-up task, and return its id. A full mailbox accepts it too."""
@@ -67,20 +67,20 @@ class Cleanups:
         )
         self._writer.accept(mailbox, admit(self._mailboxes, offer))
         msg_id = mailbox.last_id
-        journal = ended.head.ensure_log().journal
-        head = TaskHead(
+        journal = ended.record.ensure_log().journal
+        record = TaskRecord(
             state=TaskState.SUBMITTED,
             created_ms=now_ms,
             generation=0,
-            opening=TaskOpening(task_id, author=ended.head.opening.author),
-            group=ended.head.group,
+            opening=TaskOpening(task_id, author=ended.record.opening.author),
+            group=ended.record.group,
             messages=[(first.tier, msg_id)],
             log=StepLog(journal=journal) if journal else None,
             cleanup_of=ended.id,
-            not_before_ms=_stopped_by_ms(ended.head, now_ms),
+            not_before_ms=_stopped_by_ms(ended.record, now_ms),
         )
-        task = Task(task_id, head)
-        if ended.head.labels is not None:
+        task = Task(task_id, record)
+        if ended.record.labels is not None:
             add_labels(mailbox, task, idempotency_id=b"", tags=old.tags, first_id=msg_id)
         if (link := self._inputs.link_of(mailbox, ended, first)) is not None:
             self._objects.attach(
@@ -102,17 +102,17 @@ class Cleanups:
 
         This needs an atomic block. Reports of earlier workers change nothing.
         """
-        cleanup = self._store.find(mailbox, ended.head.cleanup) if ended.head.cleanup else None
-        if cleanup is None or cleanup.head.attempt:
+        cleanup = self._store.find(mailbox, ended.record.cleanup) if ended.record.cleanup else None
+        if cleanup is None or cleanup.record.attempt:
             return
-        last_attempt = ended.head.attempts[-1]
+        last_attempt = ended.record.attempts[-1]
         if last_attempt.fence != fence:
             return
         until_ms = self._clock.wall_ms() + last_attempt.lease_ms if is_stopping else 0
-        cleanup.head.withhold_until(until_ms)
+        cleanup.record.withhold_until(until_ms)
         self._store.stage(mailbox, cleanup, None)
 
-        group = mailbox.groups.get(cleanup.head.group or "")
+        group = mailbox.groups.get(cleanup.record.group or "")
         if is_stopping or group is None:
             return
         delivery = group.separate_by_id().get(cleanup.current)
@@ -123,7 +123,7 @@ class Cleanups:
     def check_ended(self, mailbox: Mailbox, task: Task) -> None:
         """Raise UNAVAILABLE while the clean-up of the task needs its steps."""
         if self._store.has_open_cleanup(mailbox, task):
-            cleanup_id = task.head.cleanup.decode()
+            cleanup_id = task.record.cleanup.decode()
             reason = f"compensation task {cleanup_id} has not ended; wait, or cancel it"
             raise error("UNAVAILABLE", reason=reason)
 
@@ -132,9 +132,9 @@ class Cleanups:
         self.check_ended(mailbox, task)
         if not has_chosen_step and (reason := self._failure(mailbox, task)):
             raise error("INVALID_REQUEST", reason=reason)
-        if task.head.cleanup_of:
-            ended = self._store.find(mailbox, task.head.cleanup_of)
-            if ended is not None and ended.head.cleanup != task.id:
+        if task.record.cleanup_of:
+            ended = self._store.find(mailbox, task.record.cleanup_of)
+            if ended is not None and ended.record.cleanup != task.id:
                 raise error(
                     "INVALID_REQUEST",
                     reason="the task that this compensation should undo has run again",
@@ -142,13 +142,13 @@ class Cleanups:
 
     def stop_if_failed(self, mailbox: Mailbox, task: Task) -> None:
         """Fail a restarted subtask before a worker gets it, if its clean-up has failed."""
-        if not task.head.has_ended and (reason := self._failure(mailbox, task)):
+        if not task.record.has_ended and (reason := self._failure(mailbox, task)):
             self._store.change(mailbox, task, TaskEvent(TaskState.FAILED, reason=reason))
 
     def _failure(self, mailbox: Mailbox, task: Task) -> str:
         """Return why a failed clean-up forbids another run of the task, or an empty text."""
-        cleanup = self._store.find(mailbox, task.head.cleanup) if task.head.cleanup else None
-        if cleanup is None or cleanup.head.state not in (TaskState.FAILED, TaskState.REJECTED):
+        cleanup = self._store.find(mailbox, task.record.cleanup) if task.record.cleanup else None
+        if cleanup is None or cleanup.record.state not in (TaskState.FAILED, TaskState.REJECTED):
             return ""
         return (
             "its compensation task has failed, so its steps are not undone; "
@@ -162,33 +162,36 @@ class Cleanups:
         that runs again starts its subtasks again, whatever their clean-ups do. So the undone steps
         of such a subtask are dropped only here.
         """
-        head, now_ms = task.head, self._clock.wall_ms()
+        record, now_ms = task.record, self._clock.wall_ms()
         if self._store.has_open_cleanup(mailbox, task):
             return _RERUN_PAUSE_MS
-        if head.cleanup and head.log is not None:
+        if record.cleanup and record.log is not None:
             with mailbox.backend.commit.atomic():
-                drop_steps(mailbox, head.log, 1, now_ms)
+                drop_steps(mailbox, record.log, 1, now_ms)
                 self._store.drop_stale_snapshot(mailbox, task)
-                head.use_new_keys()
-                head.retire_cleanup()
+                record.use_new_keys()
+                record.retire_cleanup()
                 self._store.stage(mailbox, task, None)
-        return max(head.not_before_ms - now_ms, 0)
+        return max(record.not_before_ms - now_ms, 0)
 
 
-def _stopped_by_ms(head: TaskHead, now_ms: int) -> int:
+def _stopped_by_ms(record: TaskRecord, now_ms: int) -> int:
     """Return until when a step of the ended task may still run, or 0 if none does.
 
     A worker with a journal format reports when it has stopped: see `Cleanups.hold`.
     """
-    has_worker = _had_worker(head)
-    if head.ensure_log().journal and (has_worker or head.reason.startswith(OVERDUE)):
-        return now_ms + head.attempts[-1].lease_ms
+    has_worker = _had_worker(record)
+    if record.ensure_log().journal and (has_worker or record.reason.startswith(OVERDUE)):
+        return now_ms + record.attempts[-1].lease_ms
     return now_ms + CLEANUP_PAUSE_S * 1000 if has_worker else 0
 
 
-def _had_worker(head: TaskHead) -> bool:
+def _had_worker(record: TaskRecord) -> bool:
     """Whether the latest event has taken the task from a worker.
 
     If the worker had ended the task itself, its message would be gone.
     """
-    return bool(head.messages and head.attempts) and head.attempts[-1].generation == head.generation
+    return (
+        bool(record.messages and record.attempts)
+        and record.attempts[-1].generation == record.generation
+    )

@@ -60,7 +60,7 @@ class Decisions:
         step, which such a broker can already cause by withholding a row. A forged `accept` would
         give a call the outcome of another one, so the workers of sealed tasks ignore it.
         """
-        pause = task.head.pause
+        pause = task.record.pause
         if pause is None or not pause.call:
             return ()
         return (RUN,) if self._is_sealed(mailbox, task) else DECISIONS
@@ -77,19 +77,19 @@ class Decisions:
         task = self._store.find(mailbox, task_id)
         if task is None:
             raise missing_task(mailbox, task_id)
-        head = task.head
-        if head.generation != if_generation:
-            raise error("TASK_CHANGED", task=task_id.decode(), generation=head.generation)
-        if head.pause is None:
+        record = task.record
+        if record.generation != if_generation:
+            raise error("TASK_CHANGED", task=task_id.decode(), generation=record.generation)
+        if record.pause is None:
             raise error("INVALID_REQUEST", reason="the task is not paused")
         if decision not in self.possible(mailbox, task):
-            reason = _NOT_FOR_SEALED if head.pause.call else _NOT_DECIDABLE
+            reason = _NOT_FOR_SEALED if record.pause.call else _NOT_DECIDABLE
             raise error("INVALID_REQUEST", reason=reason)
 
-        rows = [Step(kind=REPAIR, name=decision, key=head.pause.call)]
+        rows = [Step(kind=REPAIR, name=decision, key=record.pause.call)]
         self._steps.check_count(task, rows)
         check_task_capacity(self._writer, mailbox, task, self._steps.size_of(rows))
-        head.ensure_log().has_sealed_decision = self._is_sealed(mailbox, task)
+        record.ensure_log().has_sealed_decision = self._is_sealed(mailbox, task)
         self._steps.append(mailbox, task, rows, link=None)
         self._versions.end_pause(mailbox, task, reason=_EVENT_REASONS[decision])
 

@@ -8,8 +8,8 @@ Expiry and eviction, in contrast, remove only the task's own rows.
     its dead letter                        the note DropLetter
     session copies, freed children         the note DropCopies (copies.py)
 
-An open task that gets Erase is canceled, and its clean-up runs first. `TaskHead.erase_after` makes
-the progress durable, so the reclaimer finishes what a request has begun.
+An open task that gets Erase is canceled, and its clean-up runs first. `TaskRecord.erase_after`
+makes the progress durable, so the reclaimer finishes what a request has begun.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Erasure:
         """Plan the erasure of a task. Its state stays, as it may be in the middle of a change."""
         task = self._store.find(mailbox, note.task)
         if task is not None:
-            task.head.release()
+            task.record.release()
             self._plan(mailbox, task, 1)
             return
         if not note.until_ms:
@@ -69,9 +69,9 @@ class Erasure:
 
     def step(self, mailbox: Mailbox, task: Task) -> bool:
         """Begin or continue an erasure, and return whether another step can follow at once."""
-        head = task.head
+        record = task.record
         with mailbox.backend.commit.atomic():
-            if not head.has_ended:
+            if not record.has_ended:
                 self._store.stage(
                     mailbox, task, TaskEvent(TaskState.CANCELED, reason="its parent was deleted")
                 )
@@ -87,8 +87,8 @@ class Erasure:
         return False
 
     def _plan(self, mailbox: Mailbox, task: Task, pause_ms: int) -> None:
-        task.head.begin_erasure()
-        task.head.plan_check(self._clock.wall_ms() + pause_ms)
+        task.record.begin_erasure()
+        task.record.plan_check(self._clock.wall_ms() + pause_ms)
         self._store.stage(mailbox, task, None)
 
     def _tell_descendants(self, mailbox: Mailbox, task: Task) -> bool:
@@ -97,39 +97,39 @@ class Erasure:
         Only the root of an erasure, which no note has released, adds the times for a sweep.
         Otherwise, each ancestor would repeat the sweep.
         """
-        head = task.head
-        if head.family is None:
+        record = task.record
+        if record.family is None:
             return False
-        nodes = read_nodes(mailbox, task.id, head.erase_after or 0, _STEP_NODES)
+        nodes = read_nodes(mailbox, task.id, record.erase_after or 0, _STEP_NODES)
         for node in nodes:
             if node.via is None:  # Otherwise its ancestor in the other cluster erases it.
-                times = () if head.is_released else (node.created_ms, node.updated_ms)
+                times = () if record.is_released else (node.created_ms, node.updated_ms)
                 note = Erase(node.task, *times)
                 self._transfers.send_note(mailbox.backend, mailbox.address, node.address, note)
-            head.advance_erasure(node.id)
+            record.advance_erasure(node.id)
         return bool(nodes)
 
     def _delete(self, mailbox: Mailbox, task: Task) -> None:
         """Delete the task and its messages, and notify every mailbox that may have its data."""
-        head = task.head
-        copies = DropCopies(task.id, since_ms=head.created_ms - _SKEW_MS)
+        record = task.record
+        copies = DropCopies(task.id, since_ms=record.created_ms - _SKEW_MS)
         msg_ids, sessions = self._delete_messages(mailbox, task, copies)
-        head.begin_erasure()  # The listeners of the deletion tell it from an expiry by this mark.
+        record.begin_erasure()  # The listeners of the deletion tell it from an expiry by this mark.
         self._store.delete(mailbox, task, ignore_result)
-        for cleanup in filter(None, (head.cleanup, *head.earlier_cleanups)):
-            self.on_note(mailbox, Erase(cleanup, head.created_ms, self._clock.wall_ms()))
+        for cleanup in filter(None, (record.cleanup, *record.earlier_cleanups)):
+            self.on_note(mailbox, Erase(cleanup, record.created_ms, self._clock.wall_ms()))
         self._drop_letters(mailbox, task, copies)
-        if head.family is not None:
+        if record.family is not None:
             freed = DropCopies(task.id, are_subtasks=True)
-            for address in head.family.freed_in:  # These can be in another cluster.
+            for address in record.family.freed_in:  # These can be in another cluster.
                 self._transfers.send_note(mailbox.backend, mailbox.address, address, freed)
-        if head.moved_to and not head.is_released:
+        if record.moved_to and not record.is_released:
             return  # Only the reference is deleted, and the task stays at its next agent.
-        left = () if head.opening.choice is None else head.opening.choice.left
-        earlier = {head.opening.moved_from, *(each.encode() for each in left)}
+        left = () if record.opening.choice is None else record.opening.choice.left
+        earlier = {record.opening.moved_from, *(each.encode() for each in left)}
         for address in sorted(earlier - {b"", mailbox.address}):
             self._send(mailbox, address, Erase(task.id))
-        msg_id = b"" if head.labels is None else head.labels.msg_id
+        msg_id = b"" if record.labels is None else record.labels.msg_id
         note = DropCopies(
             task.id,
             since_ms=copies.since_ms,
@@ -137,7 +137,7 @@ class Erasure:
             original_ids=msg_ids,
             msg_id=msg_id,
         )
-        for session in filter(None, sorted({head.opening.session, *sessions})):
+        for session in filter(None, sorted({record.opening.session, *sessions})):
             self._send(mailbox, session, note)
 
     def _delete_messages(
@@ -147,16 +147,16 @@ class Erasure:
 
         A later message can have another session than its task.
         """
-        head, writer = task.head, self._writer
+        record, writer = task.record, self._writer
         events = self._store.read_events(
-            mailbox, task.id, 0, head.generation, TASK_EVENTS_MAX, FETCH_BYTES_MAX
+            mailbox, task.id, 0, record.generation, TASK_EVENTS_MAX, FETCH_BYTES_MAX
         )
         # The events name the messages. If some are missing, only a sweep finds them all.
-        has_lost_events = len(events) < head.generation - head.opening.generation
-        if head.has_spare_input or has_lost_events:
+        has_lost_events = len(events) < record.generation - record.opening.generation
+        if record.has_spare_input or has_lost_events:
             begin_sweep(mailbox, copies, self._clock.wall_ms())
         places = {(event.tier, event.msg_id) for _, event in events if event.msg_id}
-        places.update(filter(None, (head.first, head.input, *head.messages)))
+        places.update(filter(None, (record.first, record.input, *record.messages)))
         sessions = set()
         for tier, msg_id in places:
             if (message := writer.fetcher.reader.read(mailbox, tier, msg_id, 0)) is not None:
@@ -171,15 +171,16 @@ class Erasure:
 
         A task knows neither a letter that is on its way, nor those of other consumer groups.
         """
-        head, address = task.head, mailbox.definition.dead_letter.encode()
-        if head.letter is not None:
-            self._send(mailbox, head.letter.address, DropLetter(task.id, head.letter))
+        record, address = task.record, mailbox.definition.dead_letter.encode()
+        if record.letter is not None:
+            self._send(mailbox, record.letter.address, DropLetter(task.id, record.letter))
         if not mailbox.groups_loaded:
             self._writer.fetcher.groups.load(mailbox)
         has_just_failed = (
-            head.state is TaskState.FAILED and self._clock.wall_ms() < head.updated_ms + _SKEW_MS
+            record.state is TaskState.FAILED
+            and self._clock.wall_ms() < record.updated_ms + _SKEW_MS
         )
-        may_be_on_its_way = has_just_failed and head.letter is None
+        may_be_on_its_way = has_just_failed and record.letter is None
         if address and (len(mailbox.groups) > 1 or may_be_on_its_way):
             self._send(mailbox, address, copies)
 

@@ -57,12 +57,12 @@ class SessionCopies:
     def may_copy(self, mailbox: Mailbox, task: Task) -> bool:
         """Whether the session of the task gets its events and messages now."""
         return may_pass_on(
-            self._stops, COPIES, mailbox, task.head.opening, task.head.opening.session
+            self._stops, COPIES, mailbox, task.record.opening, task.record.opening.session
         )
 
     def copy_input(self, mailbox: Mailbox, task: Task, corrected: NewMessage) -> None:
         """Copy a corrected or released input, so that later turns see no result without it."""
-        opening = task.head.opening
+        opening = task.record.opening
         if not opening.session or not self.may_copy(mailbox, task):
             return
         without_context = replace(corrected, header=cleaned(corrected.header))
@@ -79,7 +79,7 @@ class SessionCopies:
         tags = self._approved.pop(task.id, None)
         if not self.may_copy(mailbox, task):
             return
-        opening = task.head.opening
+        opening = task.record.opening
         is_withheld = tags is None and self._access.guarded_line(opening.session) is not None
         if is_withheld:
             event = replace(event, reason="", event=b"", ask=None)
@@ -92,7 +92,7 @@ class SessionCopies:
         address = self._access.shown_address(mailbox.name) if is_same_tenant else mailbox.name
         # copies.py recognizes a copy by the order of its first fields.
         fields: dict[str, object] = {"mail_address": address, "task": task.id.decode()}
-        fields |= event_fields(task.head.generation, event, self._clock)
+        fields |= event_fields(task.record.generation, event, self._clock)
 
         def stage(**more: object) -> bool:
             payload = msgspec.json.encode(fields | more)
@@ -110,8 +110,8 @@ class SessionCopies:
 
         if not result:
             stage()
-        elif task.head.object_bytes is not None:
-            stage(result_bytes=task.head.object_bytes)
+        elif task.record.object_bytes is not None:
+            stage(result_bytes=task.record.object_bytes)
         elif (
             is_withheld
             or len(result) > SESSION_RESULT_BYTES_MAX

@@ -97,7 +97,7 @@ class Eviction:
         history_bytes = unread_bytes = 0
         for key in keys:
             task = self._find(mailbox, unpack_task_order_key(key)[1])
-            if task is not None and task.head.has_ended:
+            if task is not None and task.record.has_ended:
                 sizes = self._tasks.ranking.sizes_by_rank(mailbox, task)
                 history_bytes += sizes[Rank.STEPS] + sizes[Rank.READ]
                 unread_bytes += sizes[Rank.UNREAD]
@@ -114,7 +114,7 @@ class Eviction:
 
     def _is_settled(self, mailbox: Mailbox, task: Task) -> bool:
         """Whether all rows of a task are durable, and no caller or erasure is using them."""
-        is_in_use = task.id in mailbox.waiters.task_watches or task.head.erase_after is not None
+        is_in_use = task.id in mailbox.waiters.task_watches or task.record.erase_after is not None
         return not is_in_use and self._store.has_durable_events(mailbox, task)
 
     # --- Building the ledger ----------------------------------------------------------------------
@@ -134,11 +134,11 @@ class Eviction:
                 if not mailbox.keeps_tasks:
                     yield from self._trim(mailbox, task)
             update_ledger(mailbox, position=None if row is None else row[0].removeprefix(start))
-            yield _TASK_ROWS if task is not None and task.head.has_ended else 2
+            yield _TASK_ROWS if task is not None and task.record.has_ended else 2
 
     def _enter(self, mailbox: Mailbox, task: Task) -> None:
         """Give an ended task its entry, which happens whenever it is staged."""
-        if task.head.has_ended and task.head.entry is None:
+        if task.record.has_ended and task.record.entry is None:
             self._store.stage(mailbox, task, None)
 
     # --- Removing ---------------------------------------------------------------------------------
@@ -149,11 +149,11 @@ class Eviction:
 
     def _trim(self, mailbox: Mailbox, task: Task) -> Iterator[int]:
         """Trim a task page by page. Staging it updates its entry, which ends the loop."""
-        head = task.head
-        while head.entry is not None and head.entry.rank is Rank.STEPS:
+        record = task.record
+        while record.entry is not None and record.entry.rank is Rank.STEPS:
             if not self._is_settled(mailbox, task):
                 return
-            if not head.is_trimmed:
+            if not record.is_trimmed:
                 self._mailboxes.counters.tasks_trimmed += 1
                 self._mailboxes.disk.evictions.add(Evicted.STEPS)
             rows = self._trim_next(mailbox, task)
@@ -162,12 +162,12 @@ class Eviction:
 
     def _trim_next(self, mailbox: Mailbox, task: Task) -> int:
         """Remove the output, and one page of steps or signals. Returns the work."""
-        head = task.head
-        if head.output_size and not head.has_parent:
+        record = task.record
+        if record.output_size and not record.has_parent:
             self._store.evict_output(mailbox, task)
-        if head.log is None or not head.log.has_rows:
+        if record.log is None or not record.log.has_rows:
             return 0
-        return trim_log(self._mailboxes, mailbox, head.log)
+        return trim_log(self._mailboxes, mailbox, record.log)
 
     def _oldest_first(self, mailbox: Mailbox, rank: Rank) -> Iterator[Task]:
         if not ledger_of(mailbox).tasks[rank]:
@@ -186,7 +186,7 @@ class Eviction:
                 self._store.stage(mailbox, task, None)
                 continue
             rows = self._trim_next(mailbox, task)
-            while task.head.can_trim:
+            while task.record.can_trim:
                 self._store.stage(mailbox, task, None)
                 yield _TASK_ROWS + rows
                 rows = self._trim_next(mailbox, task)
@@ -205,7 +205,7 @@ class Eviction:
 
     def _is_protected(self, mailbox: Mailbox, task: Task, goal: Goal) -> bool:
         """Whether this task stays, and so all later ones of its rank."""
-        entry = task.head.entry
+        entry = task.record.entry
         assert entry is not None
         rank_bytes = ledger_of(mailbox).sizes[entry.rank]
         if entry.rank is Rank.UNREAD and rank_bytes <= goal.unread_bytes_min:
@@ -216,7 +216,7 @@ class Eviction:
     def _evict(self, mailbox: Mailbox, task: Task) -> int:
         self._mailboxes.counters.tasks_evicted += 1
         set_tombstone(mailbox, task.id, self._mailboxes.clock.wall_ms() + keep_ms(mailbox))
-        if task.head.task_group:
+        if task.record.task_group:
             self._tasks.groups.on_evicted(mailbox, task)
         return self._store.delete(mailbox, task, ignore_result)
 

@@ -48,12 +48,12 @@ class Inputs:
 
     def _read(self, mailbox: Mailbox, task: Task, now_ms: int) -> Fetched | None:
         """Read the input from the mailbox. With the time 0, it may have expired."""
-        head = task.head
-        place = head.first_message
-        if place is None and head.processed:
-            # An earlier release has written the head, so only the events name the message.
+        record = task.record
+        place = record.first_message
+        if place is None and record.processed:
+            # An earlier release has written the record, so only the events name the message.
             events = self._store.read_events(
-                mailbox, task.id, 0, head.generation, TASK_MESSAGES_MAX, TASK_EVENT_BYTES_MAX
+                mailbox, task.id, 0, record.generation, TASK_MESSAGES_MAX, TASK_EVENT_BYTES_MAX
             )
             place = next(((event.tier, event.msg_id) for _, event in events if event.msg_id), None)
         if place is None:
@@ -71,7 +71,7 @@ class Inputs:
 
         So all runs of a task are in one trace, whoever has caused them.
         """
-        place = task.head.first_message
+        place = task.record.first_message
         if place is None or place[1] == msg_id:
             return message
         first = self.find(mailbox, task, may_have_expired=True)
@@ -85,8 +85,8 @@ class Inputs:
 
     def options_of(self, mailbox: Mailbox, task: Task) -> TaskOptions:
         """Return the options that a later message of the task inherits."""
-        if task.head.options is not None:
-            return task.head.options
+        if task.record.options is not None:
+            return task.record.options
         first = self.find(mailbox, task)
         return {} if first is None else options_in(first.message.header)
 
@@ -108,8 +108,8 @@ class Inputs:
             if delivery is None or not delivery.task:
                 continue
             task = self._store.find(mailbox, delivery.task)
-            if task is not None and task.head.is_continued_by(delivery.tier, msg_id):
-                return self._objects.of_message(mailbox, task.head.kept_id)
+            if task is not None and task.record.is_continued_by(delivery.tier, msg_id):
+                return self._objects.of_message(mailbox, task.record.kept_id)
         return None
 
     def keep(self, mailbox: Mailbox, task: Task) -> None:
@@ -133,8 +133,8 @@ class Inputs:
         Only a task with steps does so, because each of its later attempts needs the input.
         """
         task = self._store.find(mailbox, task_id)
-        if task is None or task.head.log is None or task.head.has_ended:
+        if task is None or task.record.log is None or task.record.has_ended:
             return
-        if task.head.first is not None and task.head.first[1] == msg_id:
+        if task.record.first is not None and task.record.first[1] == msg_id:
             self.keep(mailbox, task)
             self._store.stage(mailbox, task, None)

@@ -33,9 +33,9 @@ def continue_keep_change(tasks: Tasks, mailbox: Mailbox, start: bytes, now_ms: i
             mailbox.backend.put_expiry(now_ms + 1, ExpiryKind.KEEP_CHANGE, keys[_STEP_TASKS])
         for key in keys[:_STEP_TASKS]:
             task = tasks.store.find(mailbox, unpack_task_order_key(key)[1])
-            if task is None or not task.head.has_ended:
+            if task is None or not task.record.has_ended:
                 continue
-            if task.head.task_group:
+            if task.record.task_group:
                 tasks.groups.reschedule(mailbox, task)
             else:
                 tasks.store.stage(mailbox, task, None)

@@ -25,7 +25,7 @@ def note_backoffs(task: Task, steps: list[Step]) -> None:
     """Record when the failed ones among these steps are tried again."""
     for step in steps:
         if step.kind == "failure":
-            task.head.extend_backoff(step.due_ms)
+            task.record.extend_backoff(step.due_ms)
 
 
 def hold_place(mailbox: Mailbox, task: Task, wait: Wait | None) -> None:
@@ -33,17 +33,17 @@ def hold_place(mailbox: Mailbox, task: Task, wait: Wait | None) -> None:
 
     Call this before its message is acknowledged, which would give the place to the next task.
     """
-    head, definition = task.head, mailbox.definition
-    has_backoff = bool(head.attempts) and head.backoff_ms > head.attempts[-1].started_ms
+    record, definition = task.record, mailbox.definition
+    has_backoff = bool(record.attempts) and record.backoff_ms > record.attempts[-1].started_ms
     is_backoff = (
-        has_backoff and wait is not None and 0 < wait.until_ms <= head.backoff_ms + _REPLY_MS
+        has_backoff and wait is not None and 0 < wait.until_ms <= record.backoff_ms + _REPLY_MS
     )
     if not (definition.key_limit and (is_backoff or definition.hold_key)):
         return
-    digest = digest_of(mailbox, *head.messages[0])
-    if digest and head.group is not None and head.held_key is None:
-        head.hold_key(head.group, digest)
-        HeldPlaces(mailbox, head.group).change(digest, task.id, is_held=True)
+    digest = digest_of(mailbox, *record.messages[0])
+    if digest and record.group is not None and record.held_key is None:
+        record.hold_key(record.group, digest)
+        HeldPlaces(mailbox, record.group).change(digest, task.id, is_held=True)
 
 
 def advance_waiting_message(mailbox: Mailbox, task: Task) -> None:
@@ -51,17 +51,17 @@ def advance_waiting_message(mailbox: Mailbox, task: Task) -> None:
 
     The group would not reach this message otherwise, because its key is blocked.
     """
-    head = task.head
+    record = task.record
     TaskStore.put_first(mailbox, task)
     mailbox.hints.continued_id = mailbox.last_id
-    if (group := mailbox.groups.get(head.group or "")) is not None:
-        tier, msg_id = head.messages[0]
+    if (group := mailbox.groups.get(record.group or "")) is not None:
+        tier, msg_id = record.messages[0]
         group.tiers[tier].holder_id = min(group.tiers[tier].holder_id, msg_id - 1)
 
 
 def release_place(mailbox: Mailbox, task: Task) -> None:
     """Free the held place of a task that has ended, or whose next message has a place."""
-    name, digest = task.head.release_key()
+    name, digest = task.record.release_key()
     HeldPlaces(mailbox, name).change(digest, task.id, is_held=False)
     group = mailbox.groups.get(name)
     if group is not None and group.fair is not None and group.fair.places is not None:

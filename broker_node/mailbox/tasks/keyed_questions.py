@@ -31,19 +31,19 @@ class KeyedQuestions:
 
         Returns the new state of the task. This can remove the question and the wait from `update`.
         """
-        head, question = task.head, task.head.keyed_question
+        record, question = task.record, task.record.keyed_question
         if question is None or question.key != update.question_key:
             self.close(mailbox, task, group)
             if update.question_key:
-                head.open_keyed_question(update.question_key, update.ask)
+                record.open_keyed_question(update.question_key, update.ask)
         elif question.answer_id:
             # The answer has come during this run, so the next run starts with it at once.
-            head.close_keyed_question()
+            record.close_keyed_question()
             update.wait = update.ask = None
             update.event = b""
             return TaskState.SUBMITTED
         else:
-            question.last, question.ask = head.generation + 1, update.ask
+            question.last, question.ask = record.generation + 1, update.ask
         return update.state or TaskState.WORKING
 
     def close(self, mailbox: Mailbox, task: Task, group: Group) -> None:
@@ -51,18 +51,18 @@ class KeyedQuestions:
 
         Otherwise, that answer would reach the next question.
         """
-        head = task.head
-        question = head.keyed_question
+        record = task.record
+        question = record.keyed_question
         if question is None:
             return
-        head.close_keyed_question()
-        if head.family is None:
+        record.close_keyed_question()
+        if record.family is None:
             return
-        head.family.set_question(OWN_NODE, is_open=False)
+        record.family.set_question(OWN_NODE, is_open=False)
         if not question.answer_id:
             return
-        head.discard_message(question.answer_id)
-        self._store.change(mailbox, task, TaskEvent(head.state, reason=_UNUSED_ANSWER))
+        record.discard_message(question.answer_id)
+        self._store.change(mailbox, task, TaskEvent(record.state, reason=_UNUSED_ANSWER))
         if (delivery := group.separate_by_id().get(question.answer_id)) is not None:
             group.end_delay([delivery])
             self._fetcher.wake(mailbox)

@@ -24,7 +24,7 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.model import Mailbox, TaskOpening
-from broker_node.mailbox.tasks.task_store import Labels, Task, TaskHead, TaskStore
+from broker_node.mailbox.tasks.task_store import Labels, Task, TaskRecord, TaskStore
 from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, StepRow, owner_of_ids, pack_u64, without_owner
@@ -113,7 +113,7 @@ def _identity_key(mailbox: int, idempotency_id: bytes) -> bytes:
 
 
 def _tag_keys(mailbox: Mailbox, task: Task, labels: Labels) -> list[bytes]:
-    inverse_time = (1 << 64) - 1 - task.head.created_ms  # The newest task sorts first.
+    inverse_time = (1 << 64) - 1 - task.record.created_ms  # The newest task sorts first.
     end = pack_u64(inverse_time) + task.id
     tags = [*labels.tag_list, freed_tag(labels.freed_by)] if labels.freed_by else labels.tag_list
     return [tag_prefix(mailbox, tag) + end for tag in tags]
@@ -143,11 +143,11 @@ def holder_of(mailbox: Mailbox, idempotency_id: bytes, now_ms: int) -> Identity 
 
 def held_for_ms(mailbox: Mailbox, identity: Identity, now_ms: int) -> int:
     """Return how much longer a task holds its id, at least."""
-    head = _head_of(mailbox, identity)
-    if head is None:
+    record = _record_of(mailbox, identity)
+    if record is None:
         return max(0, identity.until_ms - now_ms)
-    may_be_open = not head.has_ended or head.moved_to
-    return _WINDOW_MS if may_be_open else max(0, head.updated_ms + _WINDOW_MS - now_ms)
+    may_be_open = not record.has_ended or record.moved_to
+    return _WINDOW_MS if may_be_open else max(0, record.updated_ms + _WINDOW_MS - now_ms)
 
 
 def tasks_of_all_users(mailbox: Mailbox, msg_id: bytes, limit: int) -> list[bytes]:
@@ -163,12 +163,12 @@ def tasks_of_all_users(mailbox: Mailbox, msg_id: bytes, limit: int) -> list[byte
     return [each.task for each in found if each is not None and not each.until_ms]
 
 
-def _head_of(mailbox: Mailbox, identity: Identity | None) -> TaskHead | None:
-    """Return the latest head of the task with this identity, unless it is deleted."""
+def _record_of(mailbox: Mailbox, identity: Identity | None) -> TaskRecord | None:
+    """Return the latest record of the task with this identity, unless it is deleted."""
     if identity is None or identity.until_ms:
         return None
     staged = mailbox.staged.tasks.get(identity.task)
-    return TaskStore.read_head(mailbox, identity.task) if staged is None else staged.head
+    return TaskStore.read_record(mailbox, identity.task) if staged is None else staged.record
 
 
 # --- Changing -------------------------------------------------------------------------------------
@@ -178,10 +178,10 @@ def add_labels(
     mailbox: Mailbox, task: Task, *, idempotency_id: bytes, tags: bytes, first_id: int
 ) -> None:
     """Index a task that has no labels yet. The caller then stages it."""
-    head = task.head
+    record = task.record
     # A held task has no message that would lead a repeated SEND to it.
-    is_indexed = bool(idempotency_id) if head.quarantine else is_chosen(idempotency_id)
-    has_identity = is_indexed and not (head.task_group or head.cleanup_of)
+    is_indexed = bool(idempotency_id) if record.quarantine else is_chosen(idempotency_id)
+    has_identity = is_indexed and not (record.task_group or record.cleanup_of)
     if not (has_identity or tags):
         return
     labels = Labels(idempotency_id if has_identity else b"", tags)
@@ -190,28 +190,28 @@ def add_labels(
         mailbox.backend.commit.batch.put(_STEP, key, with_checksum(key, b""))
     if has_identity:
         _claim(
-            mailbox, _identity_key(mailbox.id, idempotency_id), Identity(task.id, first_id), head
+            mailbox, _identity_key(mailbox.id, idempotency_id), Identity(task.id, first_id), record
         )
     size = len(labels.idempotency_id) + len(tags) + _ROW_BYTES * (len(keys) + has_identity)
-    head.relabel(labels, size)
+    record.relabel(labels, size)
     mailbox.resize(size)
 
 
 def missing_tags(task: Task, tags: Iterable[bytes]) -> list[bytes]:
     """Return the tags among these that the task does not have."""
-    present = (task.head.labels or Labels()).tag_list
+    present = (task.record.labels or Labels()).tag_list
     return [tag for tag in tags if tag not in present]
 
 
 def add_tags(mailbox: Mailbox, task: Task, tags: Iterable[bytes]) -> None:
     """Give an existing task further tags. The caller then stages it."""
-    added, head = missing_tags(task, tags), task.head
-    old = head.labels or Labels()
+    added, record = missing_tags(task, tags), task.record
+    old = record.labels or Labels()
     new = msgspec.structs.replace(old, tags=b",".join([*old.tag_list, *added]))
     for key in _tag_keys(mailbox, task, Labels(tags=b",".join(added))):
         mailbox.backend.commit.batch.put(_STEP, key, with_checksum(key, b""))
     size = len(new.tags) - len(old.tags) + _ROW_BYTES * len(added)
-    head.relabel(new, size)
+    record.relabel(new, size)
     mailbox.resize(size)
 
 
@@ -220,31 +220,31 @@ def label_as_freed(mailbox: Mailbox, task: Task, parent: bytes) -> None:
 
     The caller then stages the task.
     """
-    head = task.head
-    labels = msgspec.structs.replace(head.labels or Labels(), freed_by=parent)
-    head.relabel(labels, 0)
+    record = task.record
+    labels = msgspec.structs.replace(record.labels or Labels(), freed_by=parent)
+    record.relabel(labels, 0)
     key = _tag_keys(mailbox, task, labels)[-1]
     mailbox.backend.commit.batch.put(_STEP, key, with_checksum(key, b""))
 
 
-def _claim(mailbox: Mailbox, key: bytes, identity: Identity, head: TaskHead) -> None:
+def _claim(mailbox: Mailbox, key: bytes, identity: Identity, record: TaskRecord) -> None:
     """Index a task under an id that another task may have.
 
     Of two tasks with one id, the open one is the latest, or else the newer one.
     """
     latest = identity
     other = read_identity(mailbox, key)
-    other_head = _head_of(mailbox, other)
-    if other is not None and other_head is not None:
+    other_record = _record_of(mailbox, other)
+    if other is not None and other_record is not None:
         earlier = other
-        if _precedence(other_head) > _precedence(head):
+        if _precedence(other_record) > _precedence(record):
             earlier, latest = identity, other
         _put(mailbox, key + earlier.task, earlier)
     _put(mailbox, key, latest)
 
 
-def _precedence(head: TaskHead) -> tuple[bool, int]:
-    return not head.has_ended, head.created_ms
+def _precedence(record: TaskRecord) -> tuple[bool, int]:
+    return not record.has_ended, record.created_ms
 
 
 def _put(mailbox: Mailbox, key: bytes, identity: Identity | None) -> None:
@@ -255,22 +255,22 @@ def _put(mailbox: Mailbox, key: bytes, identity: Identity | None) -> None:
 
 def check_rerun(mailbox: Mailbox, task: Task) -> None:
     """Raise INVALID_REQUEST if a retry would open a second task with the same id."""
-    labels = task.head.labels
+    labels = task.record.labels
     if labels is None:
         return
-    latest = _head_of(mailbox, identity_of(mailbox, labels.idempotency_id))
+    latest = _record_of(mailbox, identity_of(mailbox, labels.idempotency_id))
     if latest is not None and not latest.has_ended:
         raise error("INVALID_REQUEST", reason="another task with the same msg_id is open")
 
 
 def on_rerun(mailbox: Mailbox, task: Task) -> None:
     """Make an earlier task that is open again the latest one with its id."""
-    if task.head.labels is None:
+    if task.record.labels is None:
         return
-    key = _identity_key(mailbox.id, task.head.labels.idempotency_id)
+    key = _identity_key(mailbox.id, task.record.labels.idempotency_id)
     if (earlier := read_identity(mailbox, key + task.id)) is not None:
         _put(mailbox, key + task.id, None)
-        _claim(mailbox, key, earlier, task.head)
+        _claim(mailbox, key, earlier, task.record)
 
 
 def remove_labels(mailbox: Mailbox, task: Task, labels: Labels, now_ms: int) -> None:
@@ -280,7 +280,7 @@ def remove_labels(mailbox: Mailbox, task: Task, labels: Labels, now_ms: int) -> 
     if not labels.idempotency_id:
         return
     key = _identity_key(mailbox.id, labels.idempotency_id)
-    until_ms = task.head.updated_ms + _WINDOW_MS
+    until_ms = task.record.updated_ms + _WINDOW_MS
     latest = read_identity(mailbox, key)
     if latest is None or latest.task != task.id:
         _put(mailbox, key + task.id, None)

@@ -56,7 +56,7 @@ class TaskSighting(NamedTuple):
 
     @staticmethod
     def of(mailbox: Mailbox, task: Task) -> TaskSighting:
-        return TaskSighting(mailbox, task.id, task.head.generation, task.head.opening)
+        return TaskSighting(mailbox, task.id, task.record.generation, task.record.opening)
 
 
 class Moves:
@@ -81,28 +81,28 @@ class Moves:
 
     def to_named_alternative(self, mailbox: Mailbox, task: Task) -> None:
         """Give a task that its agent has rejected, or not started, to the next one of its list."""
-        head, choice = task.head, task.head.opening.choice
+        record, choice = task.record, task.record.opening.choice
         # For a capability, release 0.6 has listed agents that may not fit.
         if choice is None and self._is_for_capability(mailbox, task):
             self._stay(mailbox, task)
             return
-        head.plan_start_check(self._clock.wall_ms() + RETRY_MS)
+        record.plan_start_check(self._clock.wall_ms() + RETRY_MS)
         self._store.change(mailbox, task, None)
-        reason = Reason.REJECTED if head.is_rejected else Reason.NOT_STARTED
+        reason = Reason.REJECTED if record.is_rejected else Reason.NOT_STARTED
         destinations = [
             Destination(
                 address,
                 choice and next_agent.moved(choice, address.decode("utf-8", "replace"), reason),
-                head.opening.alternatives[position + 1 :],
+                record.opening.alternatives[position + 1 :],
             )
-            for position, address in enumerate(head.opening.alternatives)
+            for position, address in enumerate(record.opening.alternatives)
         ]
         self.move(mailbox, task, destinations)
 
     def _is_for_capability(self, mailbox: Mailbox, task: Task) -> bool:
-        if not task.head.messages:
+        if not task.record.messages:
             return False
-        tier, msg_id = task.head.messages[0]
+        tier, msg_id = task.record.messages[0]
         message = self._writer.fetcher.reader.read(mailbox, tier, msg_id, 0)
         return message is not None and has(message.header, CAPABILITY)
 
@@ -128,7 +128,7 @@ class Moves:
         done = partial(
             self._on_checked, TaskSighting.of(mailbox, task), destinations, GuardTicket()
         )
-        if may_pass_on(self._stops, MOVES, mailbox, task.head.opening, address):
+        if may_pass_on(self._stops, MOVES, mailbox, task.record.opening, address):
             self._transfers.check(mailbox, (address,), done)
         else:
             done(error("FORBIDDEN", reason="the caller lacks a grant"))
@@ -162,15 +162,15 @@ class Moves:
         self, mailbox: Mailbox, task: Task, destination: Destination, ticket: GuardTicket
     ) -> bool:
         """Stage the move. Returns False if the mailbox may not get the messages or the signals."""
-        head, (address, choice, alternatives) = task.head, destination
+        record, (address, choice, alternatives) = task.record, destination
         opening = replace(
-            head.opening,
+            record.opening,
             alternatives=alternatives,
-            generation=head.generation + 1,
+            generation=record.generation + 1,
             is_by_grant=True,
             choice=choice,
             moved_from=mailbox.address,
-            group_address=mailbox.address if head.task_group else head.opening.group_address,
+            group_address=mailbox.address if record.task_group else record.opening.group_address,
         )
         try:  # The conditions that count messages have counted these when the task was opened.
             offers = self._messages_for(address, mailbox, task, opening)
@@ -202,9 +202,9 @@ class Moves:
 
     def _stay(self, mailbox: Mailbox, task: Task) -> None:
         """Keep a task that no other agent can take now. It ends if its agent has rejected it."""
-        task.head.drop_alternatives()
+        task.record.drop_alternatives()
         event = None
-        if task.head.is_rejected:
+        if task.record.is_rejected:
             event = TaskEvent(TaskState.REJECTED, reason="no other agent can take the task")
         self._store.change(mailbox, task, event)
 
@@ -244,9 +244,9 @@ class Moves:
     ) -> list[Offer]:
         """Return the task's messages for the next agent. The current one carries the files."""
         now_ms = self._clock.wall_ms()
-        ttl_ms = max(task.head.deadline_ms - now_ms, 1) if task.head.deadline_ms else 0
+        ttl_ms = max(task.record.deadline_ms - now_ms, 1) if task.record.deadline_ms else 0
         offers = []
-        for tier, msg_id in task.head.messages:
+        for tier, msg_id in task.record.messages:
             message = self._writer.fetcher.reader.read(mailbox, tier, msg_id, now_ms)
             if message is None:
                 continue

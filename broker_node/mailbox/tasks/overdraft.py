@@ -23,16 +23,16 @@ def check_task_capacity(writer: MessageWriter, mailbox: Mailbox, task: Task, siz
 
     The caller then stages the task.
     """
-    head = task.head
+    record = task.record
     if writer.capacity.fits_overdraft(mailbox, size):
-        if head.overdraft_bytes:
-            head.reset_overdraft()
-    elif head.overdraft_bytes < STEP_OVERDRAFT_BYTES:
+        if record.overdraft_bytes:
+            record.reset_overdraft()
+    elif record.overdraft_bytes < STEP_OVERDRAFT_BYTES:
         # A small write, such as an approval, is often all that a task needs to finish.
         is_small = size <= DISK_SMALL_WRITE_BYTES
         fraction = DISK_FLOOR_FRACTION if is_small else DISK_ALLOWANCE_FRACTION
         writer.check_floor(mailbox, size, fraction)
-        head.charge_overdraft(size)
+        record.charge_overdraft(size)
     else:
         writer.check_overdraft(mailbox, size)
         return

@@ -1,6 +1,6 @@
 """Replaces the result, the output and the steps of a completed task with packs (packs.py).
 
-The reclaimer does this in rounds, and `TaskHead.pack_after` has the progress. Packing only saves
+The reclaimer does this in rounds, and `TaskRecord.pack_after` has the progress. Packing only saves
 space, so it ends early if the task is trimmed or the disk is full.
 """
 
@@ -35,23 +35,23 @@ class Packer:
 
     def on_completed(self, task: Task) -> None:
         """Plan the packing of a task with a session that is being staged as completed."""
-        log = task.head.log
+        log = task.record.log
         if log is not None and log.ranges and self._mailboxes.owner.feature_level >= CONVERSATIONS:
-            task.head.plan_packing(0)
+            task.record.plan_packing(0)
 
     def pack_next(self, mailbox: Mailbox, task: Task) -> int:
         """Run one round, and return the work for the reclaimer, in rows."""
-        head, read_bytes = task.head, 0
+        record, read_bytes = task.record, 0
         # The next EXPIRY row must not get the key of the one that is being deleted.
-        head.plan_check(max(head.check_ms, self._mailboxes.clock.wall_ms() + 1))
+        record.plan_check(max(record.check_ms, self._mailboxes.clock.wall_ms() + 1))
         with mailbox.backend.commit.atomic():
-            if head.is_trimmed or not mailbox.backend.is_writable:
-                head.end_packing()
+            if record.is_trimmed or not mailbox.backend.is_writable:
+                record.end_packing()
             elif self._store.has_durable_events(mailbox, task):
                 try:
                     read_bytes = self._pack(mailbox, task)
                 except StorageError as failure:  # A corrupt task must still expire.
-                    head.end_packing()
+                    record.end_packing()
                     self._mailboxes.report_corruption(mailbox, failure)
             self._store.stage(mailbox, task, None)
         return _TASK_ROWS + read_bytes // _BYTES_PER_ROW
@@ -62,8 +62,8 @@ class Packer:
         Returns the number of bytes read. All reads come first, so corruption leaves nothing half
         done.
         """
-        head, log = task.head, task.head.ensure_log()
-        after = head.pack_after or 0
+        record, log = task.record, task.record.ensure_log()
+        after = record.pack_after or 0
         is_first_round = after == 0
         result = self._store.dictionary(mailbox, task.id)
         output = b""
@@ -78,9 +78,9 @@ class Packer:
             _replace_steps(mailbox, log, first, steps, result)
         last = first + len(steps) - 1
         if last < log.ranges[-1][1]:
-            head.plan_packing(last)
+            record.plan_packing(last)
         else:
-            head.end_packing()
+            record.end_packing()
         return len(result) + len(output) + sum(map(len, steps))
 
 
@@ -89,7 +89,7 @@ def _next_steps(mailbox: Mailbox, task: Task, after: int) -> tuple[int, list[byt
 
     A step that is larger than a pack is returned alone.
     """
-    log = task.head.ensure_log()
+    log = task.record.ensure_log()
     first, last = next((max(first, after + 1), last) for first, last in log.ranges if last > after)
     limit = min(last - first + 1, STEP_PAGE_MAX)
     steps, _ = read_steps(mailbox, task.id, log, after, limit, bytes_max=PACK_BYTES_MAX)
@@ -112,7 +112,7 @@ def _replace(
     if saved > 0:
         key = task_key(mailbox.id, task.id, kind)
         mailbox.backend.commit.batch.put(Table.TASK, key, with_checksum(key, packed))
-        task.head.count_packed(kind, saved)
+        task.record.count_packed(kind, saved)
         mailbox.resize(-saved)
 
 

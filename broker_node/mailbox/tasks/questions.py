@@ -21,7 +21,7 @@ from mq9.protocol.headers import header_dict
 from mq9.protocol.reason import short_reason
 from mq9.protocol.requests import AskRequest
 
-# The copy of a question has a slightly longer head than its event.
+# The copy of a question has slightly longer fixed fields than its event.
 _SEALED_BYTES_MAX: Final = TASK_EVENT_BYTES_MAX + 16
 _TYPES: Final[dict[str, tuple[type, ...]]] = {
     "boolean": (bool,),

@@ -21,7 +21,7 @@ from broker_node.mailbox.tasks.ledger import (
     set_latest_turn,
 )
 from broker_node.mailbox.tasks.step_log import estimate_older_log
-from broker_node.mailbox.tasks.task_store import Task, TaskHead, TaskStore
+from broker_node.mailbox.tasks.task_store import Task, TaskRecord, TaskStore
 from mq9.common.config.limits import SUBTASK_CHECK_S
 from mq9.protocol.task_states import TaskState
 
@@ -36,48 +36,48 @@ class Ranking:
         self._store = store
 
     def update(self, mailbox: Mailbox, task: Task) -> None:
-        """Update the entry of a task that has ended or runs again, before its head is staged."""
-        head = task.head
+        """Update the entry of a task that has ended or runs again, before its record is staged."""
+        record = task.record
         if find_ledger(mailbox) is None:
             return
-        if head.entry is None and head.log is not None:
-            estimate_older_log(self._mailboxes, mailbox, head.log)
-        if head.entry is None and _is_turn(head):
+        if record.entry is None and record.log is not None:
+            estimate_older_log(self._mailboxes, mailbox, record.log)
+        if record.entry is None and _is_turn(record):
             self._add_turn(mailbox, task)
-        old = head.entry
-        new = self._entry(mailbox, task) if head.has_ended else None
-        head.rerank(new)
+        old = record.entry
+        new = self._entry(mailbox, task) if record.has_ended else None
+        record.rerank(new)
         replace_entry(mailbox, task.id, old, new)
 
     @staticmethod
     def remove(mailbox: Mailbox, task: Task) -> None:
         """Remove the entry of a deleted task."""
         if _is_latest_turn(mailbox, task):
-            set_latest_turn(mailbox, task.head.opening, None)
-        replace_entry(mailbox, task.id, task.head.entry, None)
+            set_latest_turn(mailbox, task.record.opening, None)
+        replace_entry(mailbox, task.id, task.record.entry, None)
 
     def is_needed(self, mailbox: Mailbox, task: Task) -> bool:
         """Whether other work can still depend on this finished task."""
-        head = task.head
-        is_canceling = head.cancel_after is not None
+        record = task.record
+        is_canceling = record.cancel_after is not None
         return (
-            head.has_parent
+            record.has_parent
             or is_canceling
-            or bool(head.moved_to)
+            or bool(record.moved_to)
             or self._store.has_open_cleanup(mailbox, task)
         )
 
     def rank(self, mailbox: Mailbox, task: Task) -> Rank:
         """Return the rank of a finished task."""
-        head = task.head
-        is_done = head.state is TaskState.COMPLETED and not _is_latest_turn(mailbox, task)
-        if is_done and head.can_trim:
+        record = task.record
+        is_done = record.state is TaskState.COMPLETED and not _is_latest_turn(mailbox, task)
+        if is_done and record.can_trim:
             return Rank.STEPS
         return self._rank_of_result(mailbox, task)
 
     def sizes_by_rank(self, mailbox: Mailbox, task: Task) -> Counter[Rank]:
         """Return the bytes of a finished task, by the rank at which it loses them."""
-        size_bytes, log = self._size_bytes(mailbox, task), task.head.log
+        size_bytes, log = self._size_bytes(mailbox, task), task.record.log
         sizes: Counter[Rank] = Counter()
         if self.rank(mailbox, task) is Rank.STEPS and log is not None and log.has_rows:
             sizes[Rank.STEPS] = log.size_bytes
@@ -86,67 +86,67 @@ class Ranking:
 
     def _rank_of_result(self, mailbox: Mailbox, task: Task) -> Rank:
         """Return the rank that a finished task has once nothing can be trimmed."""
-        head = task.head
-        is_done = head.state is TaskState.COMPLETED and not _is_latest_turn(mailbox, task)
+        record = task.record
+        is_done = record.state is TaskState.COMPLETED and not _is_latest_turn(mailbox, task)
         # The next turn must learn that the history is lost.
-        is_lost_history = _is_latest_turn(mailbox, task) and not head.can_trim
+        is_lost_history = _is_latest_turn(mailbox, task) and not record.can_trim
         if is_lost_history or self.is_needed(mailbox, task):
             return Rank.NEEDED
-        return Rank.READ if is_done and (head.read_ms or head.is_released) else Rank.UNREAD
+        return Rank.READ if is_done and (record.read_ms or record.is_released) else Rank.UNREAD
 
     def _entry(self, mailbox: Mailbox, task: Task) -> Entry:
-        head, rank = task.head, self.rank(mailbox, task)
-        time_ms = head.updated_ms
+        record, rank = task.record, self.rank(mailbox, task)
+        time_ms = record.updated_ms
         if rank is Rank.READ:  # The caller may still be downloading the files.
-            time_ms = max(time_ms, head.read_ms)
+            time_ms = max(time_ms, record.read_ms)
         elif rank is Rank.NEEDED:
-            time_ms = self._next_check_ms(head)
+            time_ms = self._next_check_ms(record)
         return Entry(rank, time_ms, self._size_bytes(mailbox, task))
 
-    def _next_check_ms(self, head: TaskHead) -> int:
+    def _next_check_ms(self, record: TaskRecord) -> int:
         """Return when to check again whether a task is needed; 0 means never.
 
         The intervals grow with the age of the task.
         """
-        now_ms, entry = self._mailboxes.clock.wall_ms(), head.entry
+        now_ms, entry = self._mailboxes.clock.wall_ms(), record.entry
         # The other reasons to keep a task end with a change of this task, which ranks it again.
-        if not (head.has_parent or head.cleanup):
+        if not (record.has_parent or record.cleanup):
             return 0
         if entry is None or entry.rank is not Rank.NEEDED:
-            return max(now_ms + 1, head.updated_ms + _CHECK_MS_MIN)
+            return max(now_ms + 1, record.updated_ms + _CHECK_MS_MIN)
         if entry.time_ms > now_ms:
             return entry.time_ms
-        half_age_ms = (now_ms - head.updated_ms) // 2
+        half_age_ms = (now_ms - record.updated_ms) // 2
         return now_ms + min(max(half_age_ms, _CHECK_MS_MIN), SUBTASK_CHECK_S * 1000)
 
     def _size_bytes(self, mailbox: Mailbox, task: Task) -> int:
-        head = task.head
+        record = task.record
         files = sum(
             link.size
-            for kind in head.files or ()
+            for kind in record.files or ()
             for link in self._store.files(mailbox, task, kind)
         )
-        steps = head.log.size_bytes if head.log is not None and head.log.has_rows else 0
-        return head.size + head.extra_size + (head.object_bytes or 0) + files + steps
+        steps = record.log.size_bytes if record.log is not None and record.log.has_rows else 0
+        return record.size + record.extra_size + (record.object_bytes or 0) + files + steps
 
     def _add_turn(self, mailbox: Mailbox, task: Task) -> None:
         """Make a task the latest turn, unless another one has ended later.
 
         The later one of two turns has the history of both, so the earlier one is ranked again.
         """
-        other_id = latest_turn(mailbox, task.head.opening)
+        other_id = latest_turn(mailbox, task.record.opening)
         other = self._store.find(mailbox, other_id) if other_id else None
-        if other is not None and other.head.updated_ms > task.head.updated_ms:
+        if other is not None and other.record.updated_ms > task.record.updated_ms:
             return
-        set_latest_turn(mailbox, task.head.opening, task.id)
+        set_latest_turn(mailbox, task.record.opening, task.id)
         if other is not None:
             self._store.stage(mailbox, other, None)
 
 
-def _is_turn(head: TaskHead) -> bool:
-    has_history = head.log is not None and head.log.has_checkpoint
-    return has_history and bool(head.opening.session) and head.state is TaskState.COMPLETED
+def _is_turn(record: TaskRecord) -> bool:
+    has_history = record.log is not None and record.log.has_checkpoint
+    return has_history and bool(record.opening.session) and record.state is TaskState.COMPLETED
 
 
 def _is_latest_turn(mailbox: Mailbox, task: Task) -> bool:
-    return _is_turn(task.head) and latest_turn(mailbox, task.head.opening) == task.id
+    return _is_turn(task.record) and latest_turn(mailbox, task.record.opening) == task.id

@@ -25,7 +25,7 @@ from broker_node.mailbox.tasks.task_store import (
     MemberState,
     Task,
     TaskEvent,
-    TaskHead,
+    TaskRecord,
     TaskStore,
 )
 from broker_node.mailbox.writing.transfers import Transfers
@@ -55,51 +55,53 @@ class References:
 
     def leave(self, mailbox: Mailbox, task: Task, address: bytes) -> None:
         """Turn a task into a reference, because its messages are on their way to this address."""
-        if task.head.opening.ancestors:
+        if task.record.opening.ancestors:
             self._subtasks.on_left(mailbox, task)
-        task.head.become_reference(address, self._clock.wall_ms())
+        task.record.become_reference(address, self._clock.wall_ms())
         self._store.stage(
             mailbox, task, TaskEvent(TaskState.REJECTED, reason="another agent has the task")
         )
 
-    def take_back(self, mailbox: Mailbox, task_id: bytes) -> TaskHead | None:
+    def take_back(self, mailbox: Mailbox, task_id: bytes) -> TaskRecord | None:
         """Delete and return the reference of an arriving task that has been here before."""
         task = self._store.find(mailbox, task_id)
-        if task is None or not task.head.moved_to:
+        if task is None or not task.record.moved_to:
             return None
-        head = task.head
-        if head.followed is not None:
-            self._follow(mailbox, task, MemberState(TaskState.SUBMITTED, head.followed.generation))
-            if head.member_state.state is not TaskState.SUBMITTED:
-                head.leave_task_group()  # The group has refused the retry.
-            head.stop_following()  # Otherwise, the group would count the deletion as an end.
+        record = task.record
+        if record.followed is not None:
+            self._follow(
+                mailbox, task, MemberState(TaskState.SUBMITTED, record.followed.generation)
+            )
+            if record.member_state.state is not TaskState.SUBMITTED:
+                record.leave_task_group()  # The group has refused the retry.
+            record.stop_following()  # Otherwise, the group would count the deletion as an end.
         self._store.delete(mailbox, task, ignore_result)
-        for _, msg_id in head.messages:  # The task brings its messages along.
+        for _, msg_id in record.messages:  # The task brings its messages along.
             with suppress(NotFound):
                 self._deleter.delete(mailbox, msg_id, ignore_result)
-        return head
+        return record
 
-    def resume(self, mailbox: Mailbox, task: Task, reference: TaskHead) -> None:
+    def resume(self, mailbox: Mailbox, task: Task, reference: TaskRecord) -> None:
         """Give a task that has returned the place of its reference in a task group."""
-        task.head.join_task_group(reference.task_group, reference.index)
+        task.record.join_task_group(reference.task_group, reference.index)
         self._store.stage(mailbox, task, None)
 
     def pass_on(self, mailbox: Mailbox, note: Note) -> bool:
         """Send a note after its task, and return False if the task has not left."""
         task = self._store.find(mailbox, note.task)
-        if task is None or not (task.head.moved_to and task.head.is_routed):
+        if task is None or not (task.record.moved_to and task.record.is_routed):
             return False
-        self._send(mailbox, task.head.moved_to, note)
+        self._send(mailbox, task.record.moved_to, note)
         return True
 
     # --- Task groups ------------------------------------------------------------------------------
 
     def tell_group(self, mailbox: Mailbox, task: Task) -> None:
         """Send the new state or question of a member to the mailbox of its task group."""
-        head = task.head
-        if head.opening.group_address != mailbox.address:
-            note = MemberMoved(task.id, MemberState(head.state, head.generation))
-            self._send(mailbox, head.opening.group_address, note)
+        record = task.record
+        if record.opening.group_address != mailbox.address:
+            note = MemberMoved(task.id, MemberState(record.state, record.generation))
+            self._send(mailbox, record.opening.group_address, note)
 
     def on_member_moved(self, mailbox: Mailbox, note: MemberMoved) -> None:
         """Count the state that a member has at another agent.
@@ -107,24 +109,24 @@ class References:
         The notes of different mailboxes can overtake each other, so the generation decides.
         """
         task = self._store.find(mailbox, note.task)
-        if task is None or task.head.followed is None:
+        if task is None or task.record.followed is None:
             return
-        if note.now.generation > task.head.followed.generation:
+        if note.now.generation > task.record.followed.generation:
             self._follow(mailbox, task, note.now)
             self._store.stage(mailbox, task, None)
 
     def on_deleted(self, mailbox: Mailbox, task: Task) -> None:
         """Count an open member as canceled, because its group cannot follow it any more."""
-        followed = task.head.followed
+        followed = task.record.followed
         if followed is not None and followed.state not in ENDED:
             self._follow(mailbox, task, MemberState(TaskState.CANCELED, followed.generation))
 
     def _follow(self, mailbox: Mailbox, task: Task, now: MemberState) -> None:
-        previous = task.head.member_state.state
-        group = self._groups.find(mailbox, task.head.task_group)
+        previous = task.record.member_state.state
+        group = self._groups.find(mailbox, task.record.task_group)
         # The other mailbox does not know that no task of a canceled group may run again.
         if group is not None and not (group.is_canceled and previous in ENDED):
-            task.head.follow(now)
+            task.record.follow(now)
             self._groups.on_state(mailbox, task, previous)
 
     # --- Expiry -----------------------------------------------------------------------------------
@@ -135,12 +137,12 @@ class References:
         That record is the task at its next agent, or the reference in its task group. A Probe asks
         whether it still exists. Returns whether the task stays.
         """
-        head = task.head
-        group_address = b"" if head.task_group else head.opening.group_address
-        address = head.moved_to or group_address
-        if head.is_released or address in (b"", mailbox.address) or self._is_remote(address):
+        record = task.record
+        group_address = b"" if record.task_group else record.opening.group_address
+        address = record.moved_to or group_address
+        if record.is_released or address in (b"", mailbox.address) or self._is_remote(address):
             return False
-        head.plan_check(self._clock.wall_ms() + 1000 * SUBTASK_CHECK_S)
+        record.plan_check(self._clock.wall_ms() + 1000 * SUBTASK_CHECK_S)
         self._store.stage(mailbox, task, None)
         self._send(mailbox, address, Probe(task.id, mailbox.address, task.id, OWN_NODE))
         return True
@@ -148,12 +150,12 @@ class References:
     def on_lost(self, mailbox: Mailbox, note: Lost) -> None:
         """Let a task expire, because the record that it has probed does not exist."""
         task = self._store.find(mailbox, note.task)
-        if task is None or not task.head.has_ended:
+        if task is None or not task.record.has_ended:
             return
         self.on_deleted(mailbox, task)
-        task.head.release()
+        task.record.release()
         # A task group deletes its members itself.
-        task.head.plan_check(0 if task.head.task_group else self._clock.wall_ms() + 1)
+        task.record.plan_check(0 if task.record.task_group else self._clock.wall_ms() + 1)
         self._store.stage(mailbox, task, None)
 
     def _send(self, mailbox: Mailbox, address: bytes, note: Note) -> None:

@@ -33,7 +33,7 @@ from broker_node.mailbox.routing import next_agent
 from broker_node.mailbox.routing.survey import AgentPresence, RerouteQuery, Scout, Survey
 from broker_node.mailbox.tasks.backlog import next_turn, routed_backlog
 from broker_node.mailbox.tasks.moves import RETRY_MS, Destination, Moves, TaskSighting
-from broker_node.mailbox.tasks.task_store import Task, TaskHead, TaskStore
+from broker_node.mailbox.tasks.task_store import Task, TaskRecord, TaskStore
 from broker_node.mailbox.writing.transfers import ReplyDone
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.registry.pulses import NEVER_MS
@@ -85,12 +85,12 @@ class Rerouting:
         self._evacuations: set[tuple[Mailbox, str]] = set()
 
     @staticmethod
-    def passes_rejection_on(head: TaskHead) -> bool:
+    def passes_rejection_on(record: TaskRecord) -> bool:
         """Whether another agent may get the task that a worker rejects."""
-        choice = head.opening.choice
-        if head.processed:
+        choice = record.opening.choice
+        if record.processed:
             return False
-        if head.opening.alternatives:
+        if record.opening.alternatives:
             return True
         if choice is None or choice.request is None:
             return False
@@ -98,16 +98,16 @@ class Rerouting:
 
     def check(self, mailbox: Mailbox, task: Task) -> None:
         """Check a task whose `start_by_ms` has come, and plan its next check."""
-        head = task.head
-        if _has_named_alternative(head):
+        record = task.record
+        if _has_named_alternative(record):
             self._moves.to_named_alternative(mailbox, task)
             return
-        question = _question_of(mailbox, head.opening)
-        has_worker = head.state is TaskState.WORKING and not (head.wait or head.pause)
-        needs_checks = question is not None and (head.state is TaskState.SUBMITTED or has_worker)
-        head.plan_start_check(self._next_check_ms(mailbox, task) if needs_checks else 0)
+        question = _question_of(mailbox, record.opening)
+        has_worker = record.state is TaskState.WORKING and not (record.wait or record.pause)
+        needs_checks = question is not None and (record.state is TaskState.SUBMITTED or has_worker)
+        record.plan_start_check(self._next_check_ms(mailbox, task) if needs_checks else 0)
         self._store.change(mailbox, task, None)
-        if question is not None and head.state is TaskState.SUBMITTED:
+        if question is not None and record.state is TaskState.SUBMITTED:
             if not self._due:
                 self._ask_soon()
             self._due.setdefault(question, {})[task.id] = TaskSighting.of(mailbox, task)
@@ -128,10 +128,10 @@ class Rerouting:
 
     def _next_check_ms(self, mailbox: Mailbox, task: Task) -> int:
         """Return the time of the next check. The pauses grow with the age of the task."""
-        head, now_ms, hints = task.head, self._clock.wall_ms(), mailbox.hints
-        if head.is_rejected:
+        record, now_ms, hints = task.record, self._clock.wall_ms(), mailbox.hints
+        if record.is_rejected:
             return now_ms + RETRY_MS
-        pause_ms = max(head.start_within_ms, min((now_ms - head.created_ms) // 2, _CHECK_MS))
+        pause_ms = max(record.start_within_ms, min((now_ms - record.created_ms) // 2, _CHECK_MS))
         hints.checks_planned_until_ms = max(
             hints.checks_planned_until_ms + _CHECK_SPACING_MS, now_ms
         )
@@ -198,7 +198,7 @@ class Rerouting:
 
     def _move(self, seen: TaskSighting, destinations: list[Destination]) -> None:
         task = self._moves.if_unchanged(seen)
-        if task is not None and (destinations or task.head.is_rejected):
+        if task is not None and (destinations or task.record.is_rejected):
             self._moves.move(seen.mailbox, task, destinations)
 
     # --- Evacuations ------------------------------------------------------------------------------
@@ -226,7 +226,7 @@ class Rerouting:
             ids = backlog[start : start + _TASKS_PER_QUESTION]
             found = filter(None, [self._store.find(mailbox, task_id) for task_id in ids])
             tasks = [
-                TaskSighting.of(mailbox, task) for task in found if _can_be_evacuated(task.head)
+                TaskSighting.of(mailbox, task) for task in found if _can_be_evacuated(task.record)
             ]
             for question, run in groupby(tasks, lambda each: _question_of(mailbox, each.opening)):
                 if question is not None and question.agent == agent:
@@ -255,8 +255,8 @@ class Rerouting:
         task = self._moves.if_unchanged(seen)
         if task is None:
             return None
-        head = task.head
-        if head.is_rejected:
+        record = task.record
+        if record.is_rejected:
             return Reason.REJECTED
         is_excluded = presence.absent_ms == NEVER_MS
         if seen.mailbox.definition.current_pause(self._clock) and not is_excluded:
@@ -264,22 +264,24 @@ class Rerouting:
         self._record_presence(seen.mailbox, task, presence)
         if not _can_move(seen.mailbox, task, self._clock.wall_ms()):
             return None
-        if head.is_agent_gone:
+        if record.is_agent_gone:
             return Reason.GONE
         # A restart moves nothing, unless the caller has chosen how long the task may wait.
-        may_be_restarting = head.absent_since_ms and head.start_within_ms == _CHECK_MS
-        is_early = not head.attempt and next_agent.may_move_early(_choice_of(seen.opening), request)
+        may_be_restarting = record.absent_since_ms and record.start_within_ms == _CHECK_MS
+        is_early = not record.attempt and next_agent.may_move_early(
+            _choice_of(seen.opening), request
+        )
         return Reason.NOT_STARTED if is_early and not may_be_restarting else None
 
     def _record_presence(self, mailbox: Mailbox, task: Task, presence: AgentPresence) -> None:
         """Store in the task since when its agent is absent, and whether it counts as gone."""
-        head, now_ms = task.head, self._clock.wall_ms()
+        record, now_ms = task.record, self._clock.wall_ms()
         if not presence.is_registered:  # Nobody knows since when, so the first check counts.
-            since_ms = head.absent_since_ms or now_ms
+            since_ms = record.absent_since_ms or now_ms
         elif presence.absent_ms is None:
             since_ms = 0
-        elif head.is_agent_gone:
-            since_ms = head.absent_since_ms
+        elif record.is_agent_gone:
+            since_ms = record.absent_since_ms
         else:
             since_ms = max(now_ms - presence.absent_ms, 1)
         # While this partition was closed, the agent may have been unable to reach its broker.
@@ -287,9 +289,9 @@ class Rerouting:
         gone_ms = max(since_ms, self._opened_ms, _pause_end_ms(mailbox)) + 1000 * AGENT_GONE_S
         is_excluded = presence.absent_ms == NEVER_MS
 
-        before = head.absent_since_ms, head.is_agent_gone, head.start_by_ms
-        head.record_absence(since_ms, gone_ms=gone_ms, is_gone=is_excluded or now_ms >= gone_ms)
-        if (head.absent_since_ms, head.is_agent_gone, head.start_by_ms) != before:
+        before = record.absent_since_ms, record.is_agent_gone, record.start_by_ms
+        record.record_absence(since_ms, gone_ms=gone_ms, is_gone=is_excluded or now_ms >= gone_ms)
+        if (record.absent_since_ms, record.is_agent_gone, record.start_by_ms) != before:
             self._store.change(mailbox, task, None)
 
 
@@ -299,17 +301,17 @@ def _pause_end_ms(mailbox: Mailbox) -> int:
     return mailbox.hints.resumed_ms if pause is None else pause.until_ms
 
 
-def _can_be_evacuated(head: TaskHead) -> bool:
+def _can_be_evacuated(record: TaskRecord) -> bool:
     """Whether the task waits for a worker, and has no other reason to move."""
-    moves_anyway = head.is_rejected or _has_named_alternative(head)
-    return head.state is TaskState.SUBMITTED and not moves_anyway
+    moves_anyway = record.is_rejected or _has_named_alternative(record)
+    return record.state is TaskState.SUBMITTED and not moves_anyway
 
 
-def _has_named_alternative(head: TaskHead) -> bool:
+def _has_named_alternative(record: TaskRecord) -> bool:
     """Whether the task goes to the next mailbox of a list, whatever the registry says."""
-    choice = head.opening.choice
-    is_list = bool(head.opening.alternatives) and (choice is None or choice.is_ordered)
-    return is_list and (head.is_rejected or not head.attempt)
+    choice = record.opening.choice
+    is_list = bool(record.opening.alternatives) and (choice is None or choice.is_ordered)
+    return is_list and (record.is_rejected or not record.attempt)
 
 
 def _postponed_until_ms(mailbox: Mailbox, task: Task) -> int:
@@ -317,19 +319,19 @@ def _postponed_until_ms(mailbox: Mailbox, task: Task) -> int:
 
     A delay follows a failed attempt, or the request of a worker.
     """
-    group = mailbox.groups.get(task.head.group or "")
+    group = mailbox.groups.get(task.record.group or "")
     delivery = None if group is None else group.separate_by_id().get(task.current)
     return delivery.due_ms if delivery is not None and delivery.state == DELAYED else 0
 
 
 def _can_move(mailbox: Mailbox, task: Task, now_ms: int) -> bool:
     """Whether another agent can begin the task now, and repeats nothing that is recorded."""
-    head = task.head
+    record = task.record
     is_postponed = _postponed_until_ms(mailbox, task) > now_ms
     # One commit must move all signals.
-    has_many_signals = head.log is not None and head.log.signals > TASK_MESSAGES_MAX
-    has_moved_often = len(_choice_of(head.opening).left) >= ROUTED_MOVES_MAX
-    return not (head.has_recorded_work or is_postponed or has_many_signals or has_moved_often)
+    has_many_signals = record.log is not None and record.log.signals > TASK_MESSAGES_MAX
+    has_moved_often = len(_choice_of(record.opening).left) >= ROUTED_MOVES_MAX
+    return not (record.has_recorded_work or is_postponed or has_many_signals or has_moved_often)
 
 
 def _choice_of(opening: TaskOpening) -> RoutingChoice:

@@ -40,15 +40,15 @@ class Reruns:
     ) -> None:
         """Start an ended task again. `place` is the tier and id of its new, staged input."""
         tier, msg_id = place
-        head = task.head
-        letter = head.letter
+        record = task.record
+        letter = record.letter
         self._store.clear_outcome(mailbox, task)
         now_ms = self._writer.mailboxes.clock.wall_ms()
-        if 0 < head.opening.parent_deadline_ms <= now_ms:  # Somebody wants the task nevertheless.
-            head.adopt_opening(replace(head.opening, parent_deadline_ms=0))
+        if 0 < record.opening.parent_deadline_ms <= now_ms:  # Somebody wants the task nevertheless.
+            record.adopt_opening(replace(record.opening, parent_deadline_ms=0))
         deadline_ms = now_ms + ttl_ms if ttl_ms else 0
-        head.begin_rerun(tier, msg_id, deadline_ms)
-        if head.log is not None:
+        record.begin_rerun(tier, msg_id, deadline_ms)
+        if record.log is not None:
             self._store.drop_stale_snapshot(mailbox, task)
         event = TaskEvent(TaskState.SUBMITTED, reason=reason, tier=tier, msg_id=msg_id)
         self._store.stage(mailbox, task, event)
@@ -70,10 +70,10 @@ class Reruns:
         task = self._store.find(mailbox, note.task)
         if task is None:
             return
-        if note.original_id < task.head.rerun_id:
+        if note.original_id < task.record.rerun_id:
             self._request_drop(mailbox, task, note.letter)
         else:
-            task.head.record_dead_letter(note.letter)
+            task.record.record_dead_letter(note.letter)
             self._store.stage(mailbox, task, None)
 
     def _request_drop(self, mailbox: Mailbox, task: Task, letter: Letter) -> None:

@@ -56,11 +56,11 @@ class Reviews:
 
     def begin(self, mailbox: Mailbox, task: Task, message: NewMessage, letter: Transfer) -> None:
         """Stage a new task with its held input, and send the letter to the quarantine."""
-        task.head.begin_review(letter.address)
+        task.record.begin_review(letter.address)
         if given_id := message.options.idempotency_id:
             # The tags follow at the release, because the guard may have objected to them.
             add_labels(mailbox, task, idempotency_id=given_id, tags=b"", first_id=DELAYED_ID)
-            until_ms = task.head.created_ms + self._writer.task_dedup_window_ms
+            until_ms = task.record.created_ms + self._writer.task_dedup_window_ms
             self._writer.ids.stage(mailbox, given_id, DELAYED_ID, until_ms)
         held = replace(message.transfer(), idempotency_id=b"")
         put_row(mailbox, task, TaskRow.HELD_INPUT, 0, msgspec.msgpack.encode(held))
@@ -72,7 +72,7 @@ class Reviews:
 
     def release(self, mailbox: Mailbox, task: Task) -> None:
         """Store the input as the first message of the task. Its deadline stays."""
-        head, now_ms = task.head, self._writer.mailboxes.clock.wall_ms()
+        record, now_ms = task.record, self._writer.mailboxes.clock.wall_ms()
         row = latest_row(mailbox, task.id, TaskRow.HELD_INPUT, 0)
         held = msgspec.msgpack.decode(row, type=Transfer)
         message = from_transfer(held)
@@ -80,16 +80,16 @@ class Reviews:
         self._writer.accept(mailbox, message)
         tier, msg_id = held.tier, mailbox.last_id
         add_tags(mailbox, task, held.tags.split(b","))
-        head.end_delay(now_ms)
-        head.add_message(tier, msg_id, head.generation)
+        record.end_delay(now_ms)
+        record.add_message(tier, msg_id, record.generation)
         event = TaskEvent(TaskState.SUBMITTED, reason=_RELEASED_REASON, tier=tier, msg_id=msg_id)
         self._sessions.copy_input(mailbox, task, message)
         self._store.stage(mailbox, task, event)
 
     def end(self, mailbox: Mailbox, task: Task) -> None:
         """Delete the held input and its letter. The caller then stages the task."""
-        letter = task.head.letter
-        task.head.end_review()
+        letter = task.record.letter
+        task.record.end_review()
         put_row(mailbox, task, TaskRow.HELD_INPUT, 0, b"")
         if letter is not None:
             self._drop(mailbox, task.id, letter)
@@ -97,10 +97,10 @@ class Reviews:
     def on_letter_stored(self, mailbox: Mailbox, note: LetterStored) -> None:
         """Remember where the letter is, or drop it if the review has ended since."""
         task = self._store.find(mailbox, note.task)
-        if task is None or not task.head.quarantine:
+        if task is None or not task.record.quarantine:
             self._drop(mailbox, note.task, note.letter)
             return
-        task.head.record_dead_letter(note.letter)
+        task.record.record_dead_letter(note.letter)
         self._store.stage(mailbox, task, None)
 
     def report_deletion(self, quarantine: Mailbox, header: bytes) -> None:
@@ -116,7 +116,7 @@ class Reviews:
     def on_letter_deleted(self, mailbox: Mailbox, note: LetterDeleted) -> None:
         """Reject a task that is still held."""
         task = self._store.find(mailbox, note.task)
-        if task is not None and task.head.quarantine == note.quarantine:
+        if task is not None and task.record.quarantine == note.quarantine:
             self._store.stage(mailbox, task, TaskEvent(TaskState.REJECTED, reason=_DELETED_REASON))
 
     def _drop(self, mailbox: Mailbox, task_id: bytes, letter: Letter) -> None:

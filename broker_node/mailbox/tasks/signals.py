@@ -41,9 +41,9 @@ def digest_of_id(request_id: bytes) -> int:
 
 def find_signal(mailbox: Mailbox, task: Task, digest: int) -> int:
     """Return the number of the signal with this digest, durable or not; 0 if there is none."""
-    if not digest or task.head.log is None:
+    if not digest or task.record.log is None:
         return 0
-    key = step_key(mailbox.id, StepRow.SIGNAL_ID, task.head.log.id, digest)
+    key = step_key(mailbox.id, StepRow.SIGNAL_ID, task.record.log.id, digest)
     row = read_row(mailbox, Table.STEP, key)
     return 0 if row is None else unpack_u64(verified_payload(key, row))
 
@@ -60,7 +60,7 @@ def read_signals(mailbox: Mailbox, log: StepLog, after: int) -> list[tuple[int, 
 
 def latest_signals(mailbox: Mailbox, task: Task) -> list[Signal]:
     """Return all signals of a task that moves to another agent, durable or not."""
-    log = task.head.log
+    log = task.record.log
     if log is None:
         return []
     signals = []
@@ -100,11 +100,11 @@ class Signals:
     @staticmethod
     def check_count(task: Task) -> None:
         """Raise LIMIT_EXCEEDED if the task accepts no further signal."""
-        head = task.head
-        count = head.log.signals - head.log.freed_signals if head.log is not None else 0
+        record = task.record
+        count = record.log.signals - record.log.freed_signals if record.log is not None else 0
         if count >= TASK_SIGNALS_MAX:
             raise error("LIMIT_EXCEEDED", reason=f"{TASK_SIGNALS_MAX} signals for one task")
-        may_move = bool(head.opening.alternatives) and not head.processed
+        may_move = bool(record.opening.alternatives) and not record.processed
         if may_move and count >= TASK_MESSAGES_MAX:  # One commit must move all of them.
             raise error(
                 "LIMIT_EXCEEDED",
@@ -116,7 +116,7 @@ class Signals:
 
         The task continues if it waits for this signal.
         """
-        log = task.head.ensure_log()
+        log = task.record.ensure_log()
         log.signals += 1
         key = step_key(mailbox.id, StepRow.SIGNAL, log.id, log.signals)
         rows: Rows = {(Table.STEP, key): with_checksum(key, msgspec.msgpack.encode(signal))}
@@ -134,7 +134,7 @@ class Signals:
     def on_moved(self, mailbox: Mailbox, task_id: bytes, signal: Signal) -> None:
         """Store a signal that has followed its task from the previous agent."""
         task = self._store.find(mailbox, task_id)
-        if task is None or task.head.has_ended:
+        if task is None or task.record.has_ended:
             return
         if not find_signal(mailbox, task, signal.digest):  # Its sender may have repeated it here.
             self.add(mailbox, task, signal)

@@ -154,7 +154,7 @@ class Steps:
     @staticmethod
     def check_count(task: Task, steps: list[Step]) -> None:
         """Raise INVALID_REQUEST if the task would have too many steps."""
-        log = task.head.log
+        log = task.record.log
         if log is not None and log.count + len(steps) > TASK_STEPS_MAX:
             raise error(
                 "INVALID_REQUEST",
@@ -178,14 +178,14 @@ class Steps:
 
         `link` refers to the upload with the value of the last step.
         """
-        head, batch = task.head, mailbox.backend.commit.batch
-        log = head.ensure_log()
+        record, batch = task.record, mailbox.backend.commit.batch
+        log = record.ensure_log()
         now_ms = self._mailboxes.clock.wall_ms()
         steps[-1].object = link is not None
-        if head.attempts and self._mailboxes.owner.feature_level >= JOURNALS:
-            log.journal = max(log.journal, head.attempts[-1].journal)
+        if record.attempts and self._mailboxes.owner.feature_level >= JOURNALS:
+            log.journal = max(log.journal, record.attempts[-1].journal)
         for step in steps:
-            step.number, step.time_ms, step.attempt = log.add(), now_ms, head.attempt
+            step.number, step.time_ms, step.attempt = log.add(), now_ms, record.attempt
             if step.kind == "subtask" and self._mailboxes.owner.feature_level >= RESUMED_TASKS:
                 step.round = log.round
             key = step_key(mailbox.id, StepRow.STEP, log.id, step.number)
@@ -202,7 +202,8 @@ class Steps:
                 log.usage = step.usage + (log.usage or Usage())
             if step.kind == _CLEANUP and not log.cleanup:
                 log.cleanup = step.number
-                if head.deadline_ms:  # The clean-up needs the input, which expires at the deadline.
+                # The clean-up needs the input, which expires at the deadline.
+                if record.deadline_ms:
                     self._inputs.keep(mailbox, task)
         if link is not None:
             log.size_bytes += link.size

@@ -42,7 +42,7 @@ from broker_node.mailbox.tasks.task_store import (
     OWN_NODE,
     Task,
     TaskEvent,
-    TaskHead,
+    TaskRecord,
     TaskStore,
     put_row,
 )
@@ -74,12 +74,12 @@ def has_submitted_subtask(mailbox: Mailbox) -> bool:
     return bool(mailbox.backend.store.keys(Table.STEP, start, stop, 1))
 
 
-def _releases_children(head: TaskHead) -> bool:
+def _releases_children(record: TaskRecord) -> bool:
     """Whether a task releases its completed children at once, so that they can be evicted."""
-    is_space_short = head.entry is not None or (
-        head.family is not None and head.family.has_crowded_child
+    is_space_short = record.entry is not None or (
+        record.family is not None and record.family.has_crowded_child
     )
-    return head.state is TaskState.COMPLETED and is_space_short
+    return record.state is TaskState.COMPLETED and is_space_short
 
 
 def _limit(reason: str) -> Mq9Error:
@@ -128,13 +128,13 @@ class Subtasks:
         After a retry of the parent, each child that has not completed must start again. Raises
         LIMIT_EXCEEDED if the parent cannot have a further child.
         """
-        head, node = parent.head, latest_node(mailbox, parent.id, child)
+        record, node = parent.record, latest_node(mailbox, parent.id, child)
         if node is not None:
-            is_of_this_run = node.parent_rerun_id == head.rerun_id
+            is_of_this_run = node.parent_rerun_id == record.rerun_id
             return node if is_of_this_run or node.state is TaskState.COMPLETED else None
-        if len(head.opening.ancestors) >= SUBTASK_DEPTH_MAX:
+        if len(record.opening.ancestors) >= SUBTASK_DEPTH_MAX:
             raise _limit(f"{SUBTASK_DEPTH_MAX} levels of subtasks")
-        if head.family is not None and head.family.descendants >= SUBTASKS_MAX:
+        if record.family is not None and record.family.descendants >= SUBTASKS_MAX:
             raise _limit(_TOO_MANY)
         return None
 
@@ -145,7 +145,7 @@ class Subtasks:
 
         Call this in the atomic block of that message. A child that runs again keeps its id.
         """
-        own, now_ms = parent.head.opening, self._clock.wall_ms()
+        own, now_ms = parent.record.opening, self._clock.wall_ms()
         old = latest_node(mailbox, parent.id, child)
         node = old or Node(
             id=child,
@@ -156,10 +156,10 @@ class Subtasks:
             created_ms=now_ms,
             updated_ms=now_ms,
         )
-        node = replace(node, parent_rerun_id=parent.head.rerun_id)
+        node = replace(node, parent_rerun_id=parent.record.rerun_id)
         self._put(mailbox, parent, old, node)
         if self._transfers.is_remote(address):
-            deadlines = filter(None, (parent.head.deadline_ms, own.parent_deadline_ms))
+            deadlines = filter(None, (parent.record.deadline_ms, own.parent_deadline_ms))
             opening = replace(opening, parent_deadline_ms=min(deadlines, default=0))
         ancestors = (*own.ancestors, (mailbox.address, parent.id))
         return replace(
@@ -168,7 +168,7 @@ class Subtasks:
 
     def _put(self, mailbox: Mailbox, task: Task, old: Node | None, node: Node) -> None:
         """Replace the node of a descendant, update the counters of the task, and stage both."""
-        family = task.head.ensure_family()
+        family = task.record.ensure_family()
         if old is None:
             family.descendants += 1
         node.position = node.position or family.descendants + family.freed
@@ -176,7 +176,7 @@ class Subtasks:
             counted = old.usage if old is not None else None
             family.usage = (family.usage or Usage()) + node.usage - (counted or Usage())
 
-        is_child = node.parent == task.head.opening.node
+        is_child = node.parent == task.record.opening.node
         if is_child and old is not None and old.state not in ENDED:
             family.open_children -= 1
         if is_child and node.state not in ENDED:
@@ -185,7 +185,7 @@ class Subtasks:
         if old is None or (old.asked_at, old.question) != (node.asked_at, node.question):
             is_asking = bool(node.question)
             family.set_question(node.id, is_open=is_asking)
-            if task.head.task_group:
+            if task.record.task_group:
                 self._groups.on_subtask_question(mailbox, task, node.id, is_open=is_asking)
 
         node.add_time(node.state, node.updated_ms)
@@ -209,11 +209,11 @@ class Subtasks:
                 self._transfers.send_note(backend, address, node.address, note)
 
         task = None if mailbox is None else self._store.find(mailbox, report.task)
-        if mailbox is None or task is None or task.head.family is None:
+        if mailbox is None or task is None or task.record.family is None:
             dismiss(reported, "its parent was deleted", is_released=True)
             return
 
-        family = task.head.family
+        family = task.record.family
         old = latest_node(mailbox, task.id, reported.id)
         if old is None and family.freed and reported.state in ENDED:
             # A snapshot has replaced the node, so a late report must not bring it back.
@@ -228,7 +228,7 @@ class Subtasks:
         if node != old:
             family.has_crowded_child |= report.is_child and report.is_crowded
             self._put(mailbox, task, old, node)
-        if node.state in ENDED and task.head.state is TaskState.COMPLETED:
+        if node.state in ENDED and task.record.state is TaskState.COMPLETED:
             dismiss(node, "", is_released=True)
 
     def free(self, mailbox: Mailbox, task: Task, children: list[int]) -> None:
@@ -236,7 +236,7 @@ class Subtasks:
 
         The caller has an atomic block, and then stages the task.
         """
-        family, own_node_id = task.head.family, task.head.opening.node
+        family, own_node_id = task.record.family, task.record.opening.node
         if family is None:
             return
         nodes = filter(None, [latest_node(mailbox, task.id, child) for child in children])
@@ -265,9 +265,9 @@ class Subtasks:
 
     def request_reports(self, mailbox: Mailbox, task: Task) -> None:
         """Let some open descendants report to all their ancestors again, first those that ask."""
-        if task.head.family is None:
+        if task.record.family is None:
             return
-        asking = islice(task.head.family.asked, _REPORTING_NODES)
+        asking = islice(task.record.family.asked, _REPORTING_NODES)
         nodes = read_nodes(mailbox, task.id, 0, _REPORTING_NODES)
         nodes += filter(None, [latest_node(mailbox, task.id, each) for each in asking])
         places = [
@@ -300,7 +300,7 @@ class Subtasks:
         the EXPIRY row only matters if this process ends first.
         """
         pause_ms = 1 if after is None else _STEP_RETRY_MS
-        task.head.plan_cancellation(after, self._clock.wall_ms() + pause_ms)
+        task.record.plan_cancellation(after, self._clock.wall_ms() + pause_ms)
         self._store.stage(mailbox, task, None)
         if after is not None:
             mailbox.backend.commit.then(self._on_planned, mailbox, task.id)
@@ -321,22 +321,22 @@ class Subtasks:
 
     def cancel_next(self, mailbox: Mailbox, task: Task) -> int:
         """Cancel the next children of an ended task, and return the work in rows."""
-        head = task.head
-        if head.cancel_after is None:
+        record = task.record
+        if record.cancel_after is None:
             return 0
-        nodes = read_nodes(mailbox, task.id, head.cancel_after, _STEP_NODES)
+        nodes = read_nodes(mailbox, task.id, record.cancel_after, _STEP_NODES)
         with mailbox.backend.commit.atomic():
             self._plan_step(mailbox, task, nodes[-1].id if nodes else None)
             for node in nodes:
-                if node.parent != head.opening.node or node.via is not None:
+                if node.parent != record.opening.node or node.via is not None:
                     continue
                 send = partial(
                     self._transfers.send_note, mailbox.backend, mailbox.address, node.address
                 )
                 # A child that has failed may be running again, with its report on the way.
                 if node.state is not TaskState.COMPLETED:
-                    send(Cancel(node.task, f"its parent has ended: {head.state}"))
-                elif _releases_children(head):
+                    send(Cancel(node.task, f"its parent has ended: {record.state}"))
+                elif _releases_children(record):
                     send(Dismiss(node.task, "", is_released=True))
         return 1 + len(nodes) * SUBTASK_DEPTH_MAX
 
@@ -344,23 +344,23 @@ class Subtasks:
 
     def on_state(self, mailbox: Mailbox, task: Task, event: TaskEvent) -> None:
         """Tell the relatives of a staged task that it has a new state or a new question."""
-        head, family = task.head, task.head.family
-        if family is not None and head.has_ended:
+        record, family = task.record, task.record.family
+        if family is not None and record.has_ended:
             # After a retry, a child may be running again before its report has arrived.
-            concerns_ended_children = head.rerun_id or _releases_children(head)
+            concerns_ended_children = record.rerun_id or _releases_children(record)
             if family.open_children or (concerns_ended_children and family.descendants):
                 self._plan_step(mailbox, task, 0)
-        if head.opening.ancestors:
+        if record.opening.ancestors:
             self._list_if_submitted(mailbox, task)
-            self._report(mailbox, task, node_of(mailbox, task.id, head, event.event))
+            self._report(mailbox, task, node_of(mailbox, task.id, record, event.event))
 
     def _list_if_submitted(self, mailbox: Mailbox, task: Task) -> None:
         """Keep the row up to date that `has_submitted_subtask` looks for."""
         if self._mailboxes.owner.feature_level < STEPS:
             return
-        key = step_key(mailbox.id, StepRow.SUBTASK, 0, task.head.opening.node)
+        key = step_key(mailbox.id, StepRow.SUBTASK, 0, task.record.opening.node)
         batch = mailbox.backend.commit.batch
-        if task.head.state is TaskState.SUBMITTED:
+        if task.record.state is TaskState.SUBMITTED:
             batch.put(Table.STEP, key, with_checksum(key, b""))
         else:
             batch.delete(Table.STEP, key)
@@ -368,13 +368,13 @@ class Subtasks:
     @staticmethod
     def on_left(mailbox: Mailbox, task: Task) -> None:
         """Delete the row of a waiting subtask that goes to another agent."""
-        key = step_key(mailbox.id, StepRow.SUBTASK, 0, task.head.opening.node)
+        key = step_key(mailbox.id, StepRow.SUBTASK, 0, task.record.opening.node)
         mailbox.backend.commit.batch.delete(Table.STEP, key)
 
     def report_work(self, mailbox: Mailbox, task: Task) -> None:
         """Tell the ancestors of a staged, working task of a new wait, pause or model usage."""
-        if task.head.opening.ancestors and task.head.state is TaskState.WORKING:
-            self._report(mailbox, task, node_of(mailbox, task.id, task.head, b""))
+        if task.record.opening.ancestors and task.record.state is TaskState.WORKING:
+            self._report(mailbox, task, node_of(mailbox, task.id, task.record, b""))
 
     def on_probe(
         self, backend: StorageBackend, address: bytes, mailbox: Mailbox | None, note: Probe
@@ -396,16 +396,16 @@ class Subtasks:
 
         The child then starts again if the parent does.
         """
-        node = node_of(mailbox, task.id, task.head, b"")
+        node = node_of(mailbox, task.id, task.record, b"")
         self._report(mailbox, task, replace(node, state=TaskState.CANCELED, reason=_DELETED))
 
     def _report(self, mailbox: Mailbox, task: Task, node: Node) -> None:
         """Send the node to each ancestor, the parent first, without texts that it may not see."""
-        for level, (address, ancestor) in enumerate(reversed(task.head.opening.ancestors)):
+        for level, (address, ancestor) in enumerate(reversed(task.record.opening.ancestors)):
             shown = node
-            if not self._may_show(task.head.opening, node, address):
+            if not self._may_show(task.record.opening, node, address):
                 shown = node.without_texts()
-            is_crowded = task.head.entry is not None
+            is_crowded = task.record.entry is not None
             report = Report(ancestor, shown, is_child=level == 0, is_crowded=is_crowded)
             self._transfers.send_note(mailbox.backend, mailbox.address, address, report)
 
@@ -426,11 +426,11 @@ class Subtasks:
         The child must ask, because a parent tells nobody when it expires, or when its mailbox is
         removed. The report is built from durable rows, so a staged task tries again at once.
         """
-        head, is_durable = task.head, not task.staged
-        node = replace(own_node(mailbox, task.id, head), id=head.opening.node)
+        record, is_durable = task.record, not task.staged
+        node = replace(own_node(mailbox, task.id, record), id=record.opening.node)
         pause_ms = SUBTASK_CHECK_S * 1000 if is_durable else 1
         with mailbox.backend.commit.atomic():
-            head.plan_check(self._clock.wall_ms() + pause_ms)
+            record.plan_check(self._clock.wall_ms() + pause_ms)
             self._store.stage(mailbox, task, None)
             if is_durable:
                 self._report(mailbox, task, node)
@@ -440,16 +440,16 @@ class Subtasks:
         task = self._store.find(mailbox, note.task)
         if task is None:
             return
-        head = task.head
+        record = task.record
         if isinstance(note, Dismiss):
             if note.is_released:
-                head.release()
-            if note.is_freed and head.opening.ancestors:
-                _, parent = head.opening.ancestors[-1]
+                record.release()
+            if note.is_freed and record.opening.ancestors:
+                _, parent = record.opening.ancestors[-1]
                 label_as_freed(mailbox, task, note.freed_by or parent)
-            head.dismiss(note.reason, self._clock.wall_ms())
+            record.dismiss(note.reason, self._clock.wall_ms())
             self._store.stage(mailbox, task, None)
-        elif not head.has_ended:
+        elif not record.has_ended:
             self._store.stage(mailbox, task, TaskEvent(TaskState.CANCELED, reason=note.reason))
 
 

@@ -1,6 +1,6 @@
 """Task groups: tasks of one mailbox with one status and one cancellation.
 
-    TASK_GROUP  mailbox, group, HEAD                  GroupHead
+    TASK_GROUP  mailbox, group, RECORD                GroupRecord
                 mailbox, group, MEMBER, index         Member
                 mailbox, group, END, n                End: the one after n others
                 mailbox, group, QUESTION, n           Question: the n-th one, while it is open
@@ -14,7 +14,7 @@ The tasks expire with their group, so that a fan-in never misses a result.
 The numbers of ends and questions are the cursors of readers, so they only grow. A task that runs
 again therefore has several END rows, and its MEMBER row says which of them are void.
 
-A cancellation is a mark in the head, which each fetch checks. The reclaimer then cancels, and later
+Each fetch checks the record for the mark of a cancellation. The reclaimer then cancels, and later
 deletes, the members in steps, from the stored `position` on. See docs/design/tasks.md#task-groups.
 """
 
@@ -45,7 +45,7 @@ from mq9.protocol.address import new_secret
 from mq9.protocol.options import is_task_id
 from mq9.protocol.task_states import ASKING, ENDED, TaskState
 
-_HEAD_BYTES: Final = 512  # The estimated size of the rows of an empty group.
+_RECORD_BYTES: Final = 512  # The estimated size of the rows of an empty group.
 _MEMBER_BYTES: Final = 160  # The estimated size of the MEMBER and END rows of a task.
 _END_BYTES: Final = 80  # The estimated size of a further END row.
 _ROWS_PER_TASK: Final = 4  # The work for one member, as the reclaimer counts it.
@@ -53,7 +53,7 @@ _ROWS_PER_TASK: Final = 4  # The work for one member, as the reclaimer counts it
 _STEP_TASKS: Final = internal_bound("reply.task_group_step", 100)
 
 
-class GroupHead(msgspec.Struct, array_like=True):
+class GroupRecord(msgspec.Struct, array_like=True):
     """The state of a task group. Stored as a msgpack array: append fields with defaults."""
 
     count: int  # The number of tasks that the coordinator has declared.
@@ -73,7 +73,7 @@ class GroupHead(msgspec.Struct, array_like=True):
     account: str | None = None
     of_subtasks: int = 0  # How many of the latest questions are those of descendants.
     reruns: int = 0  # The number of ends that are void, because their tasks have run again.
-    changed_ms: int = 0  # The expiry counts from this time; 0 in a head of release 0.6.
+    changed_ms: int = 0  # The expiry counts from this time; 0 in a record of release 0.6.
     # The number of evicted tasks. Their rows here only serve deduplication, and count toward no
     # limit.
     evicted: int = 0
@@ -114,7 +114,7 @@ class Question(msgspec.Struct, array_like=True, frozen=True):
     node: int = 0  # The node of this descendant.
 
 
-_heads: Final = msgspec.msgpack.Decoder(GroupHead)
+_records: Final = msgspec.msgpack.Decoder(GroupRecord)
 _members: Final = msgspec.msgpack.Decoder(Member)
 _ends: Final = msgspec.msgpack.Decoder(End)
 _questions: Final = msgspec.msgpack.Decoder(Question)
@@ -151,23 +151,23 @@ class TaskGroups:
 
     # --- Reading ----------------------------------------------------------------------------------
 
-    def find(self, mailbox: Mailbox, group: bytes) -> GroupHead | None:
+    def find(self, mailbox: Mailbox, group: bytes) -> GroupRecord | None:
         """Return the group with its latest changes, also if they are not durable."""
-        head = _read_head(mailbox, group) if is_task_id(group) else None
-        return None if head is None or head.is_expired else head
+        record = _read_record(mailbox, group) if is_task_id(group) else None
+        return None if record is None or record.is_expired else record
 
-    def get(self, mailbox: Mailbox, group: bytes) -> GroupHead:
+    def get(self, mailbox: Mailbox, group: bytes) -> GroupRecord:
         """Return the group like `find`, but raise TASK_NOT_FOUND if there is none."""
-        head = self.find(mailbox, group)
-        if head is None:
+        record = self.find(mailbox, group)
+        if record is None:
             raise error("TASK_NOT_FOUND", task="group " + group.decode("utf-8", "replace"))
-        return head
+        return record
 
     @staticmethod
     def is_durable(mailbox: Mailbox, group: bytes) -> bool:
         """Whether all changes of the group are durable."""
         return not is_staged(
-            mailbox, Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.HEAD)
+            mailbox, Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.RECORD)
         )
 
     @staticmethod
@@ -209,31 +209,31 @@ class TaskGroups:
 
         Raises an error if the group is canceled, or has no such index.
         """
-        head = self.get(mailbox, group)
-        if head.is_canceled:
+        record = self.get(mailbox, group)
+        if record.is_canceled:
             raise error("TASK_ENDED", task="group " + group.decode(), state=TaskState.CANCELED)
-        if index >= head.count:
+        if index >= record.count:
             raise error(
                 "INVALID_HEADER",
                 name="mq9-task-group",
-                reason=f"the indexes of this group are 0 to {head.count - 1}",
+                reason=f"the indexes of this group are 0 to {record.count - 1}",
             )
         key = task_key(mailbox.id, group, TaskGroupRow.MEMBER, index)
         row = read_row(mailbox, Table.TASK_GROUP, key)
         return None if row is None else _members.decode(verified_payload(key, row))
 
-    def _head_of(self, mailbox: Mailbox, task: Task) -> GroupHead | None:
+    def _record_of(self, mailbox: Mailbox, task: Task) -> GroupRecord | None:
         """Return the group of a task. If it is gone or corrupt, the task continues without it."""
         try:
-            head = self.find(mailbox, task.head.task_group)
+            record = self.find(mailbox, task.record.task_group)
         except StorageError as failure:
             self._writer.mailboxes.report_corruption(mailbox, failure)
             if self._writer.mailboxes.events.has_intact_replica():
                 raise
-            head = None
-        if head is None:
-            task.head.leave_task_group()
-        return head
+            record = None
+        if record is None:
+            task.record.leave_task_group()
+        return record
 
     # --- Requests ---------------------------------------------------------------------------------
 
@@ -255,16 +255,16 @@ class TaskGroups:
                 raise error("INVALID_REQUEST", reason=reason)
             return group, True
 
-        self._writer.check_capacity(mailbox, _HEAD_BYTES)
-        counted_account = self._writer.retention.check_share(mailbox, account, _HEAD_BYTES)
+        self._writer.check_capacity(mailbox, _RECORD_BYTES)
+        counted_account = self._writer.retention.check_share(mailbox, account, _RECORD_BYTES)
         group = new_secret()
         listed = count if self._lists_questions else 0
-        head = GroupHead(count, name, listed=listed, account=counted_account)
+        record = GroupRecord(count, name, listed=listed, account=counted_account)
         rows: Rows = {(Table.TASK_GROUP, name_key): with_checksum(name_key, group)} if name else {}
         with mailbox.backend.commit.atomic():
-            mailbox.resize(_HEAD_BYTES)
-            _count_if_empty(mailbox, head, 1)
-            self._stage(mailbox, group, head, rows)
+            mailbox.resize(_RECORD_BYTES)
+            _count_if_empty(mailbox, record, 1)
+            self._stage(mailbox, group, record, rows)
         return group, False
 
     def remove_idle(
@@ -275,14 +275,14 @@ class TaskGroups:
         `with_tasks` also accepts a group whose tasks have all ended. With an `account`, only a
         group of this account expires.
         """
-        head = self.find(mailbox, group) if self.is_durable(mailbox, group) else None
-        if head is None or account not in (None, head.account):
+        record = self.find(mailbox, group) if self.is_durable(mailbox, group) else None
+        if record is None or account not in (None, record.account):
             return False
-        removable_tasks = head.ends if with_tasks else 0
-        if head.sent > removable_tasks:
+        removable_tasks = record.ends if with_tasks else 0
+        if record.sent > removable_tasks:
             return False
-        self._put(mailbox, group, head, {}, 0)
-        self._delete_next(mailbox, group, head, self._clock.wall_ms())
+        self._put(mailbox, group, record, {}, 0)
+        self._delete_next(mailbox, group, record, self._clock.wall_ms())
         return True
 
     def add(self, mailbox: Mailbox, group: bytes, index: int, member: Member) -> None:
@@ -293,11 +293,11 @@ class TaskGroups:
 
     def cancel(self, mailbox: Mailbox, group: bytes, reason: str, done: Done) -> None:
         """Cancel the open tasks of a group: the first ones at once, the others in `on_due`."""
-        head = self.get(mailbox, group)
+        record = self.get(mailbox, group)
         with mailbox.backend.commit.atomic():
-            if not (head.is_canceled or head.has_ended):
-                head.is_canceled, head.reason = True, reason
-                self._stage(mailbox, group, head, {})
+            if not (record.is_canceled or record.has_ended):
+                record.is_canceled, record.reason = True, reason
+                self._stage(mailbox, group, record, {})
                 mailbox.backend.commit.then(self._on_news, mailbox, group)
                 for _, member in self._next_members(mailbox, group, 0, _STEP_TASKS):
                     self._cancel_member(mailbox, member, reason)
@@ -309,28 +309,28 @@ class TaskGroups:
     def _lists_questions(self) -> bool:
         return self._writer.mailboxes.owner.feature_level >= GROUP_QUESTIONS
 
-    def _question_rows(self, mailbox: Mailbox, head: GroupHead, task: Task) -> Rows:
+    def _question_rows(self, mailbox: Mailbox, record: GroupRecord, task: Task) -> Rows:
         """Return the rows that close the listed question of a task, and list its new one.
 
         The end of the task also closes the questions of its descendants.
         """
         rows: Rows = {}
-        group = task.head.task_group
-        if task.head.question:
-            rows[_numbered_row(mailbox, group, TaskGroupRow.QUESTION, task.head.question)] = None
-            task.head.unlist_question()
+        group = task.record.task_group
+        if task.record.question:
+            rows[_numbered_row(mailbox, group, TaskGroupRow.QUESTION, task.record.question)] = None
+            task.record.unlist_question()
 
-        member = task.head.member_state
+        member = task.record.member_state
         if member.state in ASKING and self._lists_questions:
-            head.questions += 1
-            head.of_subtasks = 0
-            task.head.list_question(head.questions)
-            key = task_key(mailbox.id, group, TaskGroupRow.QUESTION, head.questions)
-            question = Question(task.head.index, task.id, member.generation)
+            record.questions += 1
+            record.of_subtasks = 0
+            task.record.list_question(record.questions)
+            key = task_key(mailbox.id, group, TaskGroupRow.QUESTION, record.questions)
+            question = Question(task.record.index, task.id, member.generation)
             rows[Table.TASK_GROUP, key] = with_checksum(key, _encode(question))
 
-        family = task.head.family
-        if family is not None and task.head.has_ended:
+        family = task.record.family
+        if family is not None and task.record.has_ended:
             for number in family.listed.values():
                 rows[_subtask_question_row(mailbox, task, number)] = None
             family.listed = {}
@@ -343,23 +343,27 @@ class TaskGroups:
 
         The caller then stages the task.
         """
-        family, group = task.head.family, task.head.task_group
+        family, group = task.record.family, task.record.task_group
         assert family is not None
         if node in family.listed:
             closed = _subtask_question_row(mailbox, task, family.listed.pop(node))
             stage_rows(mailbox, {closed: None})
-        if not is_open or task.head.has_ended or self._writer.mailboxes.owner.feature_level < STEPS:
+        if (
+            not is_open
+            or task.record.has_ended
+            or self._writer.mailboxes.owner.feature_level < STEPS
+        ):
             return
-        head = self._head_of(mailbox, task)
-        if head is None:
+        record = self._record_of(mailbox, task)
+        if record is None:
             return
 
-        head.questions += 1
-        head.of_subtasks += 1
-        family.listed[node] = head.questions
-        table, key = _subtask_question_row(mailbox, task, head.questions)
-        row = with_checksum(key, _encode(Question(task.head.index, task.id, 0, node)))
-        self._put(mailbox, group, head, {(table, key): row}, head.due_ms)
+        record.questions += 1
+        record.of_subtasks += 1
+        family.listed[node] = record.questions
+        table, key = _subtask_question_row(mailbox, task, record.questions)
+        row = with_checksum(key, _encode(Question(task.record.index, task.id, 0, node)))
+        self._put(mailbox, group, record, {(table, key): row}, record.due_ms)
         mailbox.backend.commit.then(self._on_news, mailbox, group)
 
     def list_older_questions(self, mailbox: Mailbox, group: bytes) -> None:
@@ -367,21 +371,23 @@ class TaskGroups:
 
         Each step uses up a question number, even if it finds nothing, so that its reader continues.
         """
-        head = self.get(mailbox, group)
-        if head.listed >= head.count or ASKING.isdisjoint(head.states):
+        record = self.get(mailbox, group)
+        if record.listed >= record.count or ASKING.isdisjoint(record.states):
             return
-        members = list(self._next_members(mailbox, group, head.listed, _STEP_TASKS))
+        members = list(self._next_members(mailbox, group, record.listed, _STEP_TASKS))
         tasks = filter(None, [self._task_of(mailbox, member) for _, member in members])
-        unlisted = [task for task in tasks if task.head.state in ASKING and not task.head.question]
-        head.listed = _next_index(head, members)
-        head.questions += 1
-        head.of_subtasks = 0
+        unlisted = [
+            task for task in tasks if task.record.state in ASKING and not task.record.question
+        ]
+        record.listed = _next_index(record, members)
+        record.questions += 1
+        record.of_subtasks = 0
         rows: Rows = {}
         with mailbox.backend.commit.atomic():
             for task in unlisted:
-                rows |= self._question_rows(mailbox, head, task)
+                rows |= self._question_rows(mailbox, record, task)
                 self._tasks.stage(mailbox, task, None)
-            self._put(mailbox, group, head, rows, head.due_ms)
+            self._put(mailbox, group, record, rows, record.due_ms)
             mailbox.backend.commit.then(self._on_news, mailbox, group)
 
     # --- Events of tasks --------------------------------------------------------------------------
@@ -391,29 +397,29 @@ class TaskGroups:
 
         `previous` is None for a new task.
         """
-        head, group = self._head_of(mailbox, task), task.head.task_group
-        state = task.head.member_state.state
-        if head is None:
+        record, group = self._record_of(mailbox, task), task.record.task_group
+        state = task.record.member_state.state
+        if record is None:
             return
         if previous is None:
-            _count_if_empty(mailbox, head, -1)
-            head.sent += 1
-        elif head.states[previous] > 1:
-            head.states[previous] -= 1
+            _count_if_empty(mailbox, record, -1)
+            record.sent += 1
+        elif record.states[previous] > 1:
+            record.states[previous] -= 1
         else:
-            del head.states[previous]
-        head.states[state] = head.states.get(state, 0) + 1
-        rows = self._question_rows(mailbox, head, task)
+            del record.states[previous]
+        record.states[state] = record.states.get(state, 0) + 1
+        rows = self._question_rows(mailbox, record, task)
         if previous in ENDED:
-            rows |= self._void_end(mailbox, head, task)
+            rows |= self._void_end(mailbox, record, task)
         if state in ENDED:
-            key = task_key(mailbox.id, group, TaskGroupRow.END, head.end_rows)
+            key = task_key(mailbox.id, group, TaskGroupRow.END, record.end_rows)
             rows[Table.TASK_GROUP, key] = with_checksum(
-                key, _encode(End(task.head.index, task.id, state))
+                key, _encode(End(task.record.index, task.id, state))
             )
-            head.ends += 1
-        self._stage(mailbox, group, head, rows)
-        if state in ENDED or task.head.question:
+            record.ends += 1
+        self._stage(mailbox, group, record, rows)
+        if state in ENDED or task.record.question:
             mailbox.backend.commit.then(self._on_news, mailbox, group)
 
     def check_rerun(self, mailbox: Mailbox, task: Task) -> Member:
@@ -421,52 +427,54 @@ class TaskGroups:
 
         The errors do not name the group, whose id is a secret.
         """
-        head = self.find(mailbox, task.head.task_group)
-        if head is None or head.is_canceled:
+        record = self.find(mailbox, task.record.task_group)
+        if record is None or record.is_canceled:
             raise error(
                 "INVALID_REQUEST",
-                reason=f"its task group {'has expired' if head is None else 'is canceled'}",
+                reason=f"its task group {'has expired' if record is None else 'is canceled'}",
             )
-        member = self.find_member(mailbox, task.head.task_group, task.head.index)
+        member = self.find_member(mailbox, task.record.task_group, task.record.index)
         if member is None:
             raise error("DATA_DAMAGED", reason="the task is missing in its task group")
         return member
 
-    def _void_end(self, mailbox: Mailbox, head: GroupHead, task: Task) -> Rows:
+    def _void_end(self, mailbox: Mailbox, record: GroupRecord, task: Task) -> Rows:
         """Make the end of a retried task void. Its END row stays, as readers count positions."""
-        member = msgspec.structs.replace(self.check_rerun(mailbox, task), void_before=head.end_rows)
-        head.ends -= 1
-        head.reruns += 1
+        member = msgspec.structs.replace(
+            self.check_rerun(mailbox, task), void_before=record.end_rows
+        )
+        record.ends -= 1
+        record.reruns += 1
         mailbox.resize(_END_BYTES)
-        key = task_key(mailbox.id, task.head.task_group, TaskGroupRow.MEMBER, task.head.index)
+        key = task_key(mailbox.id, task.record.task_group, TaskGroupRow.MEMBER, task.record.index)
         return {(Table.TASK_GROUP, key): with_checksum(key, _encode(member))}
 
     def on_evicted(self, mailbox: Mailbox, task: Task) -> None:
         """Count an evicted member, in an atomic block."""
-        if (head := self._head_of(mailbox, task)) is not None:
-            head.evicted += 1
+        if (record := self._record_of(mailbox, task)) is not None:
+            record.evicted += 1
             mailbox.resize(-_MEMBER_BYTES)
-            self._reschedule(mailbox, task, head)
+            self._reschedule(mailbox, task, record)
 
     def reschedule(self, mailbox: Mailbox, task: Task) -> None:
         """Apply a new `task_keep` to the group of a task, in an atomic block.
 
-        Call this for the latest task first: a head of release 0.6 takes its time from that task.
+        Call this for the latest task first: a record of release 0.6 takes its time from that task.
         """
-        if (head := self.find(mailbox, task.head.task_group)) is not None:
-            head.changed_ms = head.changed_ms or task.head.updated_ms
-            self._reschedule(mailbox, task, head)
+        if (record := self.find(mailbox, task.record.task_group)) is not None:
+            record.changed_ms = record.changed_ms or task.record.updated_ms
+            self._reschedule(mailbox, task, record)
 
-    def _reschedule(self, mailbox: Mailbox, task: Task, head: GroupHead) -> None:
-        is_idle = head.changed_ms and head.ends == head.sent
-        due_ms = _expiry_ms(mailbox, head) if is_idle else head.due_ms
-        self._put(mailbox, task.head.task_group, head, {}, due_ms)
+    def _reschedule(self, mailbox: Mailbox, task: Task, record: GroupRecord) -> None:
+        is_idle = record.changed_ms and record.ends == record.sent
+        due_ms = _expiry_ms(mailbox, record) if is_idle else record.due_ms
+        self._put(mailbox, task.record.task_group, record, {}, due_ms)
 
     def stop_if_canceled(self, mailbox: Mailbox, task: Task) -> None:
         """Cancel a member before a worker gets it, if the cancellation has not reached it yet."""
-        head = None if task.head.has_ended else self._head_of(mailbox, task)
-        if head is not None and head.is_canceled:
-            self._tasks.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=head.reason))
+        record = None if task.record.has_ended else self._record_of(mailbox, task)
+        if record is not None and record.is_canceled:
+            self._tasks.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=record.reason))
 
     def _on_news(self, _: Mq9Error | None, mailbox: Mailbox, group: bytes) -> None:
         self._notify(mailbox, watch_key(group))
@@ -479,85 +487,85 @@ class TaskGroups:
         Returns the work in rows. If more steps follow, this is at least RECLAIM_PER_TICK, so that
         the reclaimer continues after the commit without a pause.
         """
-        head, now_ms = _read_head(mailbox, group), self._clock.wall_ms()
-        if head is None or not 0 < head.due_ms <= now_ms:
+        record, now_ms = _read_record(mailbox, group), self._clock.wall_ms()
+        if record is None or not 0 < record.due_ms <= now_ms:
             return 1
         with mailbox.backend.commit.atomic():
-            if head.ends < head.sent:
-                return self._cancel_next(mailbox, group, head, now_ms)
+            if record.ends < record.sent:
+                return self._cancel_next(mailbox, group, record, now_ms)
             # `task_keep` has grown since the EXPIRY row was written.
-            if not head.is_expired and head.changed_ms and _expiry_ms(mailbox, head) > now_ms:
-                self._put(mailbox, group, head, {}, _expiry_ms(mailbox, head))
+            if not record.is_expired and record.changed_ms and _expiry_ms(mailbox, record) > now_ms:
+                self._put(mailbox, group, record, {}, _expiry_ms(mailbox, record))
                 return 1
-            return self._delete_next(mailbox, group, head, now_ms)
+            return self._delete_next(mailbox, group, record, now_ms)
 
-    def _cancel_next(self, mailbox: Mailbox, group: bytes, head: GroupHead, now_ms: int) -> int:
+    def _cancel_next(self, mailbox: Mailbox, group: bytes, record: GroupRecord, now_ms: int) -> int:
         """Cancel the next members. All MEMBER rows are durable, because the cancellation is."""
-        members = list(self._next_members(mailbox, group, head.position, _STEP_TASKS))
-        head.position = _next_index(head, members)
+        members = list(self._next_members(mailbox, group, record.position, _STEP_TASKS))
+        record.position = _next_index(record, members)
         # Open tasks without further members mean that a row is corrupt. The group expires when
         # these tasks have ended in another way.
         if not members:
-            self._put(mailbox, group, head, {}, 0)
+            self._put(mailbox, group, record, {}, 0)
             return 1
-        self._put(mailbox, group, head, {}, now_ms + 1)
+        self._put(mailbox, group, record, {}, now_ms + 1)
         for _, member in members:
-            self._cancel_member(mailbox, member, head.reason)
+            self._cancel_member(mailbox, member, record.reason)
         return RECLAIM_PER_TICK if len(members) == _STEP_TASKS else len(members) * _ROWS_PER_TASK
 
     def _cancel_member(self, mailbox: Mailbox, member: Member | None, reason: str) -> None:
         task = self._task_of(mailbox, member)
-        if task is None or task.head.member_state.state in ENDED:
+        if task is None or task.record.member_state.state in ENDED:
             return
-        if task.head.moved_to:
+        if task.record.moved_to:
             note = Cancel(task.id, reason)
-            self._transfers.send_note(mailbox.backend, mailbox.address, task.head.moved_to, note)
+            self._transfers.send_note(mailbox.backend, mailbox.address, task.record.moved_to, note)
         else:
             self._tasks.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=reason))
 
-    def _delete_next(self, mailbox: Mailbox, group: bytes, head: GroupHead, now_ms: int) -> int:
+    def _delete_next(self, mailbox: Mailbox, group: bytes, record: GroupRecord, now_ms: int) -> int:
         """Delete the next rows of an expired group, and return the work in rows.
 
         The END rows go from the last one down, so that `end_rows` always counts the remaining
-        ones: first as many as there are void ends, then one with each task. The head goes last.
+        ones: first as many as there are void ends, then one with each task. The record goes last.
         """
         rows: Rows = {}
-        if not head.is_expired:
-            _count_if_empty(mailbox, head, -1)
-            head.is_expired, head.position = True, 0
-            if head.name:
-                rows[Table.TASK_GROUP, task_key(mailbox.id, head.name, TaskGroupRow.NAME)] = None
+        if not record.is_expired:
+            _count_if_empty(mailbox, record, -1)
+            record.is_expired, record.position = True, 0
+            if record.name:
+                rows[Table.TASK_GROUP, task_key(mailbox.id, record.name, TaskGroupRow.NAME)] = None
 
-        work = min(head.reruns, _STEP_TASKS * _ROWS_PER_TASK)
+        work = min(record.reruns, _STEP_TASKS * _ROWS_PER_TASK)
         for _ in range(work):
-            head.reruns -= 1
-            rows[_numbered_row(mailbox, group, TaskGroupRow.END, head.end_rows)] = None
+            record.reruns -= 1
+            rows[_numbered_row(mailbox, group, TaskGroupRow.END, record.end_rows)] = None
             mailbox.resize(-_END_BYTES)
-        if head.reruns:
-            self._put(mailbox, group, head, rows, now_ms + 1)
+        if record.reruns:
+            self._put(mailbox, group, record, rows, now_ms + 1)
             return RECLAIM_PER_TICK
 
-        for index, member in self._next_members(mailbox, group, head.position, _STEP_TASKS):
+        for index, member in self._next_members(mailbox, group, record.position, _STEP_TASKS):
             task = self._task_of(mailbox, member)
             work += _ROWS_PER_TASK
             if task is not None:
                 work += self._tasks.delete(mailbox, task, ignore_result)
-            head.position = index + 1
-            head.sent -= 1
-            head.ends -= 1
+            record.position = index + 1
+            record.sent -= 1
+            record.ends -= 1
             rows[_numbered_row(mailbox, group, TaskGroupRow.MEMBER, index)] = None
-            rows[_numbered_row(mailbox, group, TaskGroupRow.END, head.ends)] = None
-            if head.evicted:  # An eviction has already subtracted the bytes of one member.
-                head.evicted -= 1
+            rows[_numbered_row(mailbox, group, TaskGroupRow.END, record.ends)] = None
+            if record.evicted:  # An eviction has already subtracted the bytes of one member.
+                record.evicted -= 1
             else:
                 mailbox.resize(-_MEMBER_BYTES)
             if work >= _STEP_TASKS * _ROWS_PER_TASK:
-                self._put(mailbox, group, head, rows, now_ms + 1)
+                self._put(mailbox, group, record, rows, now_ms + 1)
                 mailbox.backend.commit.then(self._on_news, mailbox, group)
                 return RECLAIM_PER_TICK + _ROWS_PER_TASK
 
-        mailbox.resize(-_HEAD_BYTES)
-        rows[Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.HEAD)] = None
+        mailbox.resize(-_RECORD_BYTES)
+        rows[Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.RECORD)] = None
         stage_rows(mailbox, rows)
         mailbox.backend.commit.then(self._on_news, mailbox, group)
         return work + _ROWS_PER_TASK
@@ -586,48 +594,48 @@ class TaskGroups:
         except StorageError as failure:
             self._writer.mailboxes.report_corruption(mailbox, failure)
             return None
-        return task if task is not None and task.head.task_group else None
+        return task if task is not None and task.record.task_group else None
 
     # --- Rows -------------------------------------------------------------------------------------
 
-    def _stage(self, mailbox: Mailbox, group: bytes, head: GroupHead, rows: Rows) -> None:
+    def _stage(self, mailbox: Mailbox, group: bytes, record: GroupRecord, rows: Rows) -> None:
         """Stage a change of a group, and plan its next step: its expiry or its cancellation."""
-        head.changed_ms = now_ms = self._clock.wall_ms()
-        has_open_tasks = head.ends < head.sent
+        record.changed_ms = now_ms = self._clock.wall_ms()
+        has_open_tasks = record.ends < record.sent
         if not has_open_tasks:
-            due_ms = _expiry_ms(mailbox, head)
-        elif head.is_canceled:
-            due_ms = head.due_ms or now_ms + 1
+            due_ms = _expiry_ms(mailbox, record)
+        elif record.is_canceled:
+            due_ms = record.due_ms or now_ms + 1
         else:
             due_ms = 0
-        self._put(mailbox, group, head, rows, due_ms)
+        self._put(mailbox, group, record, rows, due_ms)
 
     @staticmethod
-    def _put(mailbox: Mailbox, group: bytes, head: GroupHead, rows: Rows, due_ms: int) -> None:
-        """Stage the head with these rows, and move the EXPIRY row to `due_ms`; 0 deletes it."""
+    def _put(mailbox: Mailbox, group: bytes, record: GroupRecord, rows: Rows, due_ms: int) -> None:
+        """Stage the record with these rows, and move the EXPIRY row to `due_ms`; 0 deletes it."""
         backend, target = mailbox.backend, pack_u64(mailbox.id) + group
-        if head.due_ms not in (0, due_ms):
-            backend.delete_expiry(head.due_ms, ExpiryKind.TASK_GROUP, target)
-        if due_ms not in (0, head.due_ms):
+        if record.due_ms not in (0, due_ms):
+            backend.delete_expiry(record.due_ms, ExpiryKind.TASK_GROUP, target)
+        if due_ms not in (0, record.due_ms):
             backend.put_expiry(due_ms, ExpiryKind.TASK_GROUP, target)
-        head.due_ms = due_ms
-        key = task_key(mailbox.id, group, TaskGroupRow.HEAD)
-        rows[Table.TASK_GROUP, key] = with_checksum(key, _encode(head))
+        record.due_ms = due_ms
+        key = task_key(mailbox.id, group, TaskGroupRow.RECORD)
+        rows[Table.TASK_GROUP, key] = with_checksum(key, _encode(record))
         stage_rows(mailbox, rows)
 
 
-def _expiry_ms(mailbox: Mailbox, head: GroupHead) -> int:
+def _expiry_ms(mailbox: Mailbox, record: GroupRecord) -> int:
     """Return when a group without open tasks is deleted."""
     window_ms = TASK_DEDUP_WINDOW_S * 1000
-    if not head.has_ended:  # The coordinator may return, and send the rest.
-        return head.changed_ms + max(keep_ms(mailbox), window_ms)
-    is_all_evicted = 0 < head.evicted == head.sent  # Then its rows only serve deduplication.
-    return head.changed_ms + (window_ms if is_all_evicted else keep_ms(mailbox))
+    if not record.has_ended:  # The coordinator may return, and send the rest.
+        return record.changed_ms + max(keep_ms(mailbox), window_ms)
+    is_all_evicted = 0 < record.evicted == record.sent  # Then its rows only serve deduplication.
+    return record.changed_ms + (window_ms if is_all_evicted else keep_ms(mailbox))
 
 
-def _next_index(head: GroupHead, page: list[tuple[int, Member | None]]) -> int:
+def _next_index(record: GroupRecord, page: list[tuple[int, Member | None]]) -> int:
     """Return the index after a page of members. A page that is not full is the last one."""
-    return page[-1][0] + 1 if len(page) == _STEP_TASKS else head.count
+    return page[-1][0] + 1 if len(page) == _STEP_TASKS else record.count
 
 
 def _numbered_row(
@@ -637,16 +645,16 @@ def _numbered_row(
 
 
 def _subtask_question_row(mailbox: Mailbox, task: Task, number: int) -> tuple[Table, bytes]:
-    return _numbered_row(mailbox, task.head.task_group, TaskGroupRow.SUBTASK_QUESTION, number)
+    return _numbered_row(mailbox, task.record.task_group, TaskGroupRow.SUBTASK_QUESTION, number)
 
 
-def _count_if_empty(mailbox: Mailbox, head: GroupHead, sign: int) -> None:
+def _count_if_empty(mailbox: Mailbox, record: GroupRecord, sign: int) -> None:
     """Add (1) or remove (-1) a group without tasks in the unused space of its account."""
-    if not head.sent:
-        count_unused(mailbox, head.account, sign * _HEAD_BYTES, task_groups=sign)
+    if not record.sent:
+        count_unused(mailbox, record.account, sign * _RECORD_BYTES, task_groups=sign)
 
 
-def _read_head(mailbox: Mailbox, group: bytes) -> GroupHead | None:
-    key = task_key(mailbox.id, group, TaskGroupRow.HEAD)
+def _read_record(mailbox: Mailbox, group: bytes) -> GroupRecord | None:
+    key = task_key(mailbox.id, group, TaskGroupRow.RECORD)
     row = read_row(mailbox, Table.TASK_GROUP, key)
-    return None if row is None else _heads.decode(verified_payload(key, row))
+    return None if row is None else _records.decode(verified_payload(key, row))

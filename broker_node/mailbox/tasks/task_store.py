@@ -1,7 +1,7 @@
-"""The record of a task: its head with all transitions, and the store for its rows.
+"""The record of a task with all its transitions, and the store for its rows.
 
     table       key                           value
-    TASK        mailbox, task, HEAD           TaskHead
+    TASK        mailbox, task, RECORD         TaskRecord
                 mailbox, task, RESULT         JSON, or a pack of it (packs.py)
                 mailbox, task, SNAPSHOT       JSON, or a reference to the object with this JSON
                 mailbox, task, OUTPUT         live output (output.py), or a pack of it
@@ -14,18 +14,18 @@
     TASK_ORDER  mailbox, latest event, task   the state
     EXPIRY      time, mailbox, task           when the broker must next act on the task
 
-Only this module assigns the fields of a `TaskHead`. A change of a task has three parts, all in one
-atomic block of the commit: `TaskStore.find` returns the task, methods of its head change it in
-memory, and `TaskStore.stage` writes it, with an event if callers should see the change.
+Only this module assigns the fields of a `TaskRecord`. A change of a task has three parts, all in
+one atomic block of the commit: `TaskStore.find` returns the task, methods of its record change it
+in memory, and `TaskStore.stage` writes it, with an event if callers should see the change.
 
 A task has two views. `find` returns the *latest* one, which includes changes whose commit has not
 returned, so that each change builds on the one before. Replies to clients use the *durable* one
-(`durable_head`), so that they never show a state that a crash could undo.
+(`durable_record`), so that they never show a state that a crash could undo.
 
 A task that has changed recently stays in memory, because its next request comes soon. It is in
 `Mailbox.staged.tasks` while it has uncommitted changes, and then moves to the store's cache. The
-cache thus holds only durable heads (apart from `mark_read`), and serves both views. After a failed
-commit, the task is in neither, and is read from the store again.
+cache thus holds only durable records (apart from `mark_read`), and serves both views. After a
+failed commit, the task is in neither, and is read from the store again.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ from mq9.protocol.task_states import ASKING, ENDED, TaskState
 from mq9.protocol.usage import Usage
 
 OWN_NODE: Final = 0  # The node id of a task in its own tree.
-_ROWS_BYTES: Final = 256  # The estimated size of a head with its EXPIRY and TASK_ORDER rows.
+_ROWS_BYTES: Final = 256  # The estimated size of a record with its EXPIRY and TASK_ORDER rows.
 _CLEANUPS_KEPT: Final = 100
 # The size of the cache of tasks on a single server.
 _RECENT_MAX: Final = internal_bound("mailbox.task_store.recent", 4096)
@@ -88,7 +88,7 @@ _LAZY_BYTES_MAX: Final = 32 * 1024
 # Each access to a member of an enum takes as long as a call, so the hot path uses constants.
 _TASK: Final = Table.TASK
 _ORDER: Final = Table.TASK_ORDER
-_HEAD: Final = TaskRow.HEAD
+_RECORD: Final = TaskRow.RECORD
 _EVENT: Final = TaskRow.EVENT
 _RESULT: Final = TaskRow.RESULT
 _TASK_EXPIRY: Final = ExpiryKind.TASK
@@ -100,7 +100,7 @@ class TaskEvent(msgspec.Struct, array_like=True, gc=False):
     """What happened to a task. Stored as a msgpack array: append fields with defaults."""
 
     state: TaskState
-    time_ms: int = 0  # Set by `TaskHead.apply_event`.
+    time_ms: int = 0  # Set by `TaskRecord.apply_event`.
     reason: str = ""
     event: bytes = b""  # JSON that the worker has sent.
     tier: int = 0  # With `msg_id`, the message that has caused the event.
@@ -117,7 +117,7 @@ class Attempt(msgspec.Struct, array_like=True, gc=False):
     ended_ms: int = 0
     outcome: TaskState | None = None  # None while it runs; WORKING if it ended with a wait.
     generation: int = 0  # The generation of the event that has ended it.
-    failed_before: int = 0  # `TaskHead.failed_attempts` at the start of the attempt.
+    failed_before: int = 0  # `TaskRecord.failed_attempts` at the start of the attempt.
     version: str = ""  # With `journal`, the `WorkerVersion` of the worker.
     journal: int = 0
     fence: int = 0  # With `lease_ms`, the fencing token and the length of its lease.
@@ -210,7 +210,7 @@ class Family(msgspec.Struct, array_like=True):
             self.asked[node] = self.questions = self.questions + 1
 
 
-class TaskHead(msgspec.Struct, array_like=True, gc=False):
+class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     """The current state of a task, with all its transitions.
 
     Stored as a msgpack array: append fields with defaults. The order of the fields is therefore
@@ -262,7 +262,7 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     messages: list[tuple[int, int]] = []  # The tier and id of each unprocessed message.
     processed: int = 0  # How many messages a worker has processed.
     is_rejected: bool = False  # The agent here has rejected the task, and another one may get it.
-    size: int = 0  # The bytes of the head, the events, the result, the snapshot and the output.
+    size: int = 0  # The bytes of the record, the events, the result, the snapshot and the output.
     result_size: int = 0  # The bytes of the result, before it is packed.
     snapshot_size: int = 0
     due_ms: int = 0  # The time in the EXPIRY row.
@@ -766,7 +766,7 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
 
     @property
     def first_message(self) -> tuple[int, int] | None:
-        """The tier and id of the input. None while delayed, and in some heads of older releases."""
+        """The tier and id of the input. None while delayed, and in some rows of older releases."""
         if self.processed:
             return self.first or self.input
         return self.messages[0] if self.messages else None
@@ -857,24 +857,25 @@ class Task(msgspec.Struct, eq=False, gc=False):
     """A task in memory, with its latest changes."""
 
     id: bytes
-    head: TaskHead
+    record: TaskRecord
     staged: int = 0  # The number of changes whose commit has not returned.
     is_deleted: bool = False
-    head_key: bytes = b""  # The keys of the HEAD and TASK_ORDER rows, cached by the first change.
+    # The keys of the RECORD and TASK_ORDER rows, cached by the first change.
+    record_key: bytes = b""
     order_key: bytes = b""
 
     @property
     def current(self) -> int:
         """The id of the message that a worker processes or gets next, or 0 if there is none."""
-        head = self.head
-        if not head.messages:
+        record = self.record
+        if not record.messages:
             return 0
-        if head.wait is not None and head.is_waiting:
+        if record.wait is not None and record.is_waiting:
             return 0  # The messages of a suspended task wait behind its future continuation.
-        return head.messages[0][1]
+        return record.messages[0][1]
 
 
-_heads: Final = msgspec.msgpack.Decoder(TaskHead)
+_records: Final = msgspec.msgpack.Decoder(TaskRecord)
 _events: Final = msgspec.msgpack.Decoder(TaskEvent)
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -925,18 +926,23 @@ def put_row(mailbox: Mailbox, task: Task, kind: TaskRow, number: int, value: byt
     key = task_key(mailbox.id, task.id, kind, number)
     row = with_checksum(key, value) if value else None
     size = len(row or b"") - len(read_row(mailbox, _TASK, key) or b"")
-    task.head.extra_size += size
+    task.record.extra_size += size
     mailbox.resize(size)
     stage_rows(mailbox, {(_TASK, key): row})
 
 
-def _next_due_ms(head: TaskHead) -> int:
+def _next_due_ms(record: TaskRecord) -> int:
     """Return the earliest time at which an open task needs the broker, or 0 if there is none."""
-    times = [head.deadline_ms, head.start_by_ms, head.check_ms, head.opening.parent_deadline_ms]
-    if head.ask is not None:
-        times.append(head.ask.deadline_ms)
-    if head.wait is not None:
-        times += (head.wait.ends_ms, head.wait.probe_ms)
+    times = [
+        record.deadline_ms,
+        record.start_by_ms,
+        record.check_ms,
+        record.opening.parent_deadline_ms,
+    ]
+    if record.ask is not None:
+        times.append(record.ask.deadline_ms)
+    if record.wait is not None:
+        times += (record.wait.ends_ms, record.wait.probe_ms)
     return min(filter(None, times), default=0)
 
 
@@ -981,7 +987,7 @@ class TaskStore:
         self._objects = mailboxes.large_objects
         self._stops = mailboxes.stops
         self._events = events
-        # The cache, by mailbox id and task id. Each head in it equals the durable one.
+        # The cache, by mailbox id and task id. Each record in it equals the durable one.
         self._recent: dict[tuple[int, bytes], Task] = {}
         self._recent_max = (
             _RECENT_MAX
@@ -996,23 +1002,23 @@ class TaskStore:
         found = mailbox.staged.tasks.get(task) or self._recent.get((mailbox.id, task))
         if found is not None:
             return None if found.is_deleted else found
-        head = self.read_head(mailbox, task)
-        return None if head is None else Task(task, head)
+        record = self.read_record(mailbox, task)
+        return None if record is None else Task(task, record)
 
-    def durable_head(self, mailbox: Mailbox, task: bytes) -> TaskHead | None:
-        """Return the durable head, if possible from the cache.
+    def durable_record(self, mailbox: Mailbox, task: bytes) -> TaskRecord | None:
+        """Return the durable record, if possible from the cache.
 
-        A cached head is shared, so the next change of the task also changes the returned object.
+        A cached record is shared, so the next change of the task also changes the returned object.
         """
         found = self._recent.get((mailbox.id, task))
-        return self.read_head(mailbox, task) if found is None else found.head
+        return self.read_record(mailbox, task) if found is None else found.record
 
-    def get_durable(self, mailbox: Mailbox, task: bytes) -> TaskHead:
-        """Return the durable head. Raises TASK_NOT_FOUND or TASK_EVICTED."""
-        head = None if mailbox.is_removed else self.durable_head(mailbox, task)
-        if head is None:
+    def get_durable(self, mailbox: Mailbox, task: bytes) -> TaskRecord:
+        """Return the durable record. Raises TASK_NOT_FOUND or TASK_EVICTED."""
+        record = None if mailbox.is_removed else self.durable_record(mailbox, task)
+        if record is None:
             raise missing_task(mailbox, task)
-        return head
+        return record
 
     def get_log(self, mailbox: Mailbox, task: bytes) -> StepLog:
         """Return the durable step log. Raises TASK_EVICTED also if only the steps are gone."""
@@ -1023,24 +1029,24 @@ class TaskStore:
 
     def has_durable_events(self, mailbox: Mailbox, task: Task) -> bool:
         """Whether the store has all events of the task, and all its packs so far."""
-        stored = self.read_head(mailbox, task.id) if task.staged else task.head
+        stored = self.read_record(mailbox, task.id) if task.staged else task.record
         return (
             stored is not None
-            and stored.generation == task.head.generation
-            and stored.pack_after == task.head.pack_after
+            and stored.generation == task.record.generation
+            and stored.pack_after == task.record.pack_after
         )
 
     def has_open_cleanup(self, mailbox: Mailbox, task: Task) -> bool:
         """Whether the task has a clean-up task that has not ended."""
-        cleanup = self.find(mailbox, task.head.cleanup) if task.head.cleanup else None
-        return cleanup is not None and not cleanup.head.has_ended
+        cleanup = self.find(mailbox, task.record.cleanup) if task.record.cleanup else None
+        return cleanup is not None and not cleanup.record.has_ended
 
     @staticmethod
-    def read_head(mailbox: Mailbox, task: bytes) -> TaskHead | None:
-        """Read the durable head from the store, bypassing the cache."""
-        key = task_key(mailbox.id, task, _HEAD)
+    def read_record(mailbox: Mailbox, task: bytes) -> TaskRecord | None:
+        """Read the durable record from the store, bypassing the cache."""
+        key = task_key(mailbox.id, task, _RECORD)
         row = mailbox.backend.store.get(_TASK, key)
-        return None if row is None else _heads.decode(verified_payload(key, row))
+        return None if row is None else _records.decode(verified_payload(key, row))
 
     @staticmethod
     def read_json(mailbox: Mailbox, task: bytes, kind: TaskRow) -> msgspec.Raw | None:
@@ -1062,7 +1068,7 @@ class TaskStore:
         Raises an error if a commit has just deleted the task.
         """
         result = TaskStore.read_json(mailbox, task, TaskRow.RESULT)
-        if result is None and TaskStore.read_head(mailbox, task) is None:
+        if result is None and TaskStore.read_record(mailbox, task) is None:
             raise missing_task(mailbox, task)
         return bytes(result or b"")
 
@@ -1089,14 +1095,14 @@ class TaskStore:
         """Return the links of one kind that `set_files` has stored."""
         keys = [
             _file_key(mailbox, task.id, kind, position)
-            for position in range((task.head.files or {}).get(kind, 0))
+            for position in range((task.record.files or {}).get(kind, 0))
         ]
         return tuple(filter(None, [self._objects.link(mailbox, key) for key in keys]))
 
     # --- Changing ---------------------------------------------------------------------------------
 
     def change(self, mailbox: Mailbox, task: Task, event: TaskEvent | None) -> None:
-        """Stage the head of a task, which the caller has changed. `event` sets the new state.
+        """Stage the record of a task, which the caller has changed. `event` sets the new state.
 
         Several changes that belong together need an atomic block.
         """
@@ -1112,25 +1118,25 @@ class TaskStore:
         result: bytes = b"",
         snapshot: bytes = b"",
     ) -> None:
-        """Stage the head of a task, perhaps with an event, a new result or a new snapshot.
+        """Stage the record of a task, perhaps with an event, a new result or a new snapshot.
 
-        The caller has an atomic block. Listeners that change the head run before it is encoded.
+        The caller has an atomic block. Listeners that change the record run before it is encoded.
         Relatives are told afterwards, because their replies can arrive at once, and change the
         task again (subtasks.py).
         """
         self._recent.pop((mailbox.id, task.id), None)
         if mailbox.is_removed:
             return
-        head = task.head
-        size_before = head.size
-        previous = head.state if head.updated_ms else None
+        record = task.record
+        size_before = record.size
+        previous = record.state if record.updated_ms else None
         if event is not None:
             self._put_event(mailbox, task, event, result, previous)
         if result:
-            head.size += self._put_json(mailbox, task, _RESULT, result) - head.result_size
-            head.result_size = len(result)
+            record.size += self._put_json(mailbox, task, _RESULT, result) - record.result_size
+            record.result_size = len(result)
 
-        if head.state in ENDED:
+        if record.state in ENDED:
             self._release_work(mailbox, task, has_event=event is not None)
             if mailbox.hints.has_ledger is not False:
                 self._events.on_rank(mailbox, task)
@@ -1138,48 +1144,48 @@ class TaskStore:
         else:
             if snapshot:
                 self._put_snapshot(mailbox, task, snapshot)
-            if head.entry is not None:
+            if record.entry is not None:
                 self._events.on_rank(mailbox, task)  # A task that runs again leaves the ledger.
             # Most open tasks have no time at all, and need no EXPIRY row.
-            has_time = head.deadline_ms or head.start_by_ms or head.check_ms or head.due_ms
-            if has_time or head.ask or head.wait:
+            has_time = record.deadline_ms or record.start_by_ms or record.check_ms or record.due_ms
+            if has_time or record.ask or record.wait:
                 self._schedule(mailbox, task)
 
-        key = task.head_key = task.head_key or task_key(mailbox.id, task.id, _HEAD)
-        mailbox.backend.commit.batch.put(_TASK, key, with_checksum(key, _encode(head)))
-        mailbox.resize(head.size - size_before)
+        key = task.record_key = task.record_key or task_key(mailbox.id, task.id, _RECORD)
+        mailbox.backend.commit.batch.put(_TASK, key, with_checksum(key, _encode(record)))
+        mailbox.resize(record.size - size_before)
         self._await_commit(mailbox, task)
-        if event is not None and (head.family or head.opening.ancestors):
+        if event is not None and (record.family or record.opening.ancestors):
             self._tell_relatives(mailbox, task, event, previous)
 
     def _tell_relatives(
         self, mailbox: Mailbox, task: Task, event: TaskEvent, previous: TaskState | None
     ) -> None:
         """Report an event that changes the state, or that may replace or answer a question."""
-        had_question = previous in ASKING or task.head.keyed_question is not None
+        had_question = previous in ASKING or task.record.keyed_question is not None
         if event.state is not previous or had_question:
             self._events.on_related(mailbox, task, event)
 
     def mark_read(self, mailbox: Mailbox, task_id: bytes) -> None:
         """Record that a caller gets the result, which can then be evicted sooner.
 
-        Without a ledger, this is not worth a commit of its own. The head then waits in the batch
+        Without a ledger, this is not worth a commit of its own. The record then waits in the batch
         for the commit of another request, so a crash can make the result unread again.
         """
         task = self.find(mailbox, task_id)
         if task is None:
             return
-        head = task.head
-        if head.read_ms or self._owner.feature_level < EVICTED_TASKS:
+        record = task.record
+        if record.read_ms or self._owner.feature_level < EVICTED_TASKS:
             return
-        head.read_ms = self._clock.wall_ms()
-        if head.entry is not None:
+        record.read_ms = self._clock.wall_ms()
+        if record.entry is not None:
             self.change(mailbox, task, None)
             return
 
         commit = mailbox.backend.commit
-        key = task.head_key or task_key(mailbox.id, task.id, _HEAD)
-        commit.batch.put(_TASK, key, with_checksum(key, _encode(head)))
+        key = task.record_key or task_key(mailbox.id, task.id, _RECORD)
+        commit.batch.put(_TASK, key, with_checksum(key, _encode(record)))
         if not task.staged:
             self._remember(mailbox, task)
         if commit.batch.bytes_staged > _LAZY_BYTES_MAX:
@@ -1187,25 +1193,25 @@ class TaskStore:
 
     def evict_output(self, mailbox: Mailbox, task: Task) -> None:
         """Remove the stored output. The caller then stages or deletes the task."""
-        head = task.head
+        record = task.record
         self._put_json(mailbox, task, TaskRow.OUTPUT, b"")
-        mailbox.resize(-head.output_size)
-        head.size -= head.output_size
-        head.output_size, head.has_lost_output = 0, True
+        mailbox.resize(-record.output_size)
+        record.size -= record.output_size
+        record.output_size, record.has_lost_output = 0, True
 
     def _release_work(self, mailbox: Mailbox, task: Task, *, has_event: bool) -> None:
         """Drop what only a later attempt of an ended task would need, and store its output."""
-        head = task.head
-        if head.kept_id:
-            self._objects.keep(mailbox, head.kept_id, is_kept=False)
-            head.kept_id = 0
+        record = task.record
+        if record.kept_id:
+            self._objects.keep(mailbox, record.kept_id, is_kept=False)
+            record.kept_id = 0
         if has_event:
             self._put_output(mailbox, task)
-        if (head.snapshot_size or head.has_snapshot_object) and not head.needs_snapshot:
+        if (record.snapshot_size or record.has_snapshot_object) and not record.needs_snapshot:
             self._remove_snapshot(mailbox, task)
 
     def _remove_snapshot(self, mailbox: Mailbox, task: Task) -> None:
-        if task.head.has_snapshot_object:
+        if task.record.has_snapshot_object:
             self.set_snapshot_object(mailbox, task, None)
         self._put_snapshot(mailbox, task, b"")
 
@@ -1214,29 +1220,33 @@ class TaskStore:
 
         The task may start from a step before its snapshot. The caller then stages the task.
         """
-        if not task.head.needs_snapshot:
-            mailbox.resize(-task.head.snapshot_size)
+        if not task.record.needs_snapshot:
+            mailbox.resize(-task.record.snapshot_size)
             self._remove_snapshot(mailbox, task)
 
     def _put_snapshot(self, mailbox: Mailbox, task: Task, snapshot: bytes) -> None:
-        head = task.head
-        head.size += self._put_json(mailbox, task, TaskRow.SNAPSHOT, snapshot) - head.snapshot_size
-        head.snapshot_size = len(snapshot)
+        record = task.record
+        record.size += (
+            self._put_json(mailbox, task, TaskRow.SNAPSHOT, snapshot) - record.snapshot_size
+        )
+        record.snapshot_size = len(snapshot)
 
     def save_output(self, mailbox: Mailbox, task: Task) -> None:
         """Store the live output of a task that begins to wait, so that it can leave the memory.
 
         The caller then stages the task.
         """
-        size_before = task.head.size
+        size_before = task.record.size
         self._put_output(mailbox, task)
-        mailbox.resize(task.head.size - size_before)
+        mailbox.resize(task.record.size - size_before)
 
     def _put_output(self, mailbox: Mailbox, task: Task) -> None:
-        head = task.head
-        if output := self._outputs.end(mailbox, task.id, head.attempt):
-            head.size += self._put_json(mailbox, task, TaskRow.OUTPUT, output) - head.output_size
-            head.output_size = len(output)
+        record = task.record
+        if output := self._outputs.end(mailbox, task.id, record.attempt):
+            record.size += (
+                self._put_json(mailbox, task, TaskRow.OUTPUT, output) - record.output_size
+            )
+            record.output_size = len(output)
 
     @staticmethod
     def put_first(mailbox: Mailbox, task: Task) -> None:
@@ -1244,36 +1254,38 @@ class TaskStore:
 
         The caller then stages the task as submitted.
         """
-        head = task.head
-        if head.group is not None:
-            head.continued = head.messages[0]
-            put_continued(mailbox, *head.continued, head.group, is_holder=head.held_key is not None)
+        record = task.record
+        if record.group is not None:
+            record.continued = record.messages[0]
+            put_continued(
+                mailbox, *record.continued, record.group, is_holder=record.held_key is not None
+            )
 
     def set_files(
         self, mailbox: Mailbox, task: Task, kind: int, links: Sequence[ObjectLink]
     ) -> None:
         """Replace the links of a kind by new ones from `hold`. The caller then stages the task."""
-        counts = task.head.files or {}
+        counts = task.record.files or {}
         for position in range(len(links), counts.pop(kind, 0)):
             self._objects.release(mailbox, _file_key(mailbox, task.id, kind, position))
         for position, link in enumerate(links):
             self._objects.attach(mailbox, _file_key(mailbox, task.id, kind, position), link)
             counts[kind] = position + 1
-        task.head.files = counts or None
+        task.record.files = counts or None
 
     def clear_outcome(self, mailbox: Mailbox, task: Task) -> None:
         """Remove what the end of a task has stored. The caller then stages the task."""
-        head = task.head
-        size = head.result_size + head.output_size
-        head.result_size = head.output_size = 0
-        head.size -= size
+        record = task.record
+        size = record.result_size + record.output_size
+        record.result_size = record.output_size = 0
+        record.size -= size
         mailbox.resize(-size)
         self._put_json(mailbox, task, TaskRow.RESULT, b"")
         self._put_json(mailbox, task, TaskRow.OUTPUT, b"")
         put_row(mailbox, task, TaskRow.INPUT, 0, b"")
         self._outputs.drop(mailbox, task.id)
         self._objects.release(mailbox, result_key(mailbox, task.id))
-        head.object_bytes = None
+        record.object_bytes = None
         self.set_files(mailbox, task, ObjectRow.RESULT_FILE, ())
         self.set_files(mailbox, task, ObjectRow.INPUT, ())
 
@@ -1281,10 +1293,10 @@ class TaskStore:
         """Replace or remove the object of the result. The caller then stages the task."""
         if link is not None:
             self._objects.attach(mailbox, result_key(mailbox, task.id), link)
-            task.head.object_bytes = link.size
-        elif task.head.object_bytes is not None:
+            task.record.object_bytes = link.size
+        elif task.record.object_bytes is not None:
             self._objects.release(mailbox, result_key(mailbox, task.id))
-            task.head.object_bytes = None
+            task.record.object_bytes = None
 
     def set_snapshot_object(self, mailbox: Mailbox, task: Task, link: ObjectLink | None) -> None:
         """Replace or remove the object of the snapshot. The caller then stages the task."""
@@ -1292,7 +1304,7 @@ class TaskStore:
             self._objects.release(mailbox, snapshot_key(mailbox, task.id))
         else:
             self._objects.attach(mailbox, snapshot_key(mailbox, task.id), link)
-        task.head.has_snapshot_object = link is not None
+        task.record.has_snapshot_object = link is not None
 
     def _await_commit(self, mailbox: Mailbox, task: Task) -> None:
         """Keep the task among the staged ones until the commit of this change returns."""
@@ -1309,50 +1321,50 @@ class TaskStore:
         result: bytes,
         previous: TaskState | None,
     ) -> None:
-        """Apply an event to the head, stage its rows, and tell the listeners."""
-        head, batch, state = task.head, mailbox.backend.commit.batch, event.state
+        """Apply an event to the record, stage its rows, and tell the listeners."""
+        record, batch, state = task.record, mailbox.backend.commit.batch, event.state
         now_ms = self._clock.wall_ms()
 
         # The key of the TASK_ORDER row contains the time, so the row moves when the time changes.
-        is_later = now_ms > head.updated_ms
+        is_later = now_ms > record.updated_ms
         if previous is None:
-            head.size = _ROWS_BYTES
+            record.size = _ROWS_BYTES
         elif is_later:
-            old_key = task.order_key or task_order_key(mailbox.id, head.updated_ms, task.id)
+            old_key = task.order_key or task_order_key(mailbox.id, record.updated_ms, task.id)
             batch.delete(_ORDER, old_key)
         if is_later:
-            head.updated_ms = now_ms
+            record.updated_ms = now_ms
         if is_later or not task.order_key:
-            task.order_key = task_order_key(mailbox.id, head.updated_ms, task.id)
+            task.order_key = task_order_key(mailbox.id, record.updated_ms, task.id)
 
-        if head.continued is not None and state is not _SUBMITTED:
+        if record.continued is not None and state is not _SUBMITTED:
             # The task no longer waits for a worker, so it gives up its place before new tasks.
-            delete_continued(mailbox, *head.continued)
-            head.continued = None
-        head.apply_event(event, previous, now_ms)
+            delete_continued(mailbox, *record.continued)
+            record.continued = None
+        record.apply_event(event, previous, now_ms)
 
-        key = task_key(mailbox.id, task.id, _EVENT, head.generation)
+        key = task_key(mailbox.id, task.id, _EVENT, record.generation)
         row = with_checksum(key, _encode(event))
-        head.size += len(row)
+        record.size += len(row)
         batch.put(_TASK, key, row)
         batch.put(_ORDER, task.order_key, with_checksum(task.order_key, state.encode()))
-        if head.generation > TASK_EVENTS_MAX:
+        if record.generation > TASK_EVENTS_MAX:
             self._delete_oldest_event(mailbox, task)
 
-        opening = head.opening
-        is_member = (head.task_group or opening.group_address) and not head.moved_to
+        opening = record.opening
+        is_member = (record.task_group or opening.group_address) and not record.moved_to
         if is_member and (state is not previous or state in ASKING):
             self._events.on_member(mailbox, task, previous)
-        self._flows.add(mailbox, head, begins=previous is None or previous in ENDED)
+        self._flows.add(mailbox, record, begins=previous is None or previous in ENDED)
         if state in ENDED or opening.session:
             self._events.on_event(mailbox, task, event, result)
 
     @staticmethod
     def _delete_oldest_event(mailbox: Mailbox, task: Task) -> None:
-        key = task_key(mailbox.id, task.id, _EVENT, task.head.generation - TASK_EVENTS_MAX)
+        key = task_key(mailbox.id, task.id, _EVENT, task.record.generation - TASK_EVENTS_MAX)
         row = mailbox.backend.store.get(_TASK, key)
         if row is not None:
-            task.head.size -= len(row)
+            task.record.size -= len(row)
             mailbox.backend.commit.batch.delete(_TASK, key)
 
     @staticmethod
@@ -1370,33 +1382,33 @@ class TaskStore:
 
         Unfinished background work comes first, in the order in which `Tasks.on_due` does it.
         """
-        head = task.head
-        if head.erase_after is not None:
-            due_ms = head.check_ms or self._clock.wall_ms() + 1
-        elif head.cancel_after is not None:
-            due_ms = head.check_ms
-        elif head.pack_after is not None:
+        record = task.record
+        if record.erase_after is not None:
+            due_ms = record.check_ms or self._clock.wall_ms() + 1
+        elif record.cancel_after is not None:
+            due_ms = record.check_ms
+        elif record.pack_after is not None:
             due_ms = self._clock.wall_ms() + 1
-        elif head.state not in ENDED:
-            due_ms = _next_due_ms(head)
+        elif record.state not in ENDED:
+            due_ms = _next_due_ms(record)
         else:
-            if not head.task_group:
-                due_ms = max(head.updated_ms + keep_ms(mailbox), head.check_ms)
+            if not record.task_group:
+                due_ms = max(record.updated_ms + keep_ms(mailbox), record.check_ms)
             else:
                 # The task group deletes its tasks. Only a reference has checks of its own.
-                due_ms = head.check_ms if head.moved_to else 0
-            if head.entry is not None and head.entry.rank is Rank.NEEDED:
+                due_ms = record.check_ms if record.moved_to else 0
+            if record.entry is not None and record.entry.rank is Rank.NEEDED:
                 # The time of such an entry says when to check whether the task is still needed.
-                due_ms = min(filter(None, (due_ms, head.entry.time_ms)), default=0)
+                due_ms = min(filter(None, (due_ms, record.entry.time_ms)), default=0)
 
-        if due_ms == head.due_ms:
+        if due_ms == record.due_ms:
             return
         target = pack_u64(mailbox.id) + task.id
-        if head.due_ms:
-            mailbox.backend.delete_expiry(head.due_ms, _TASK_EXPIRY, target)
+        if record.due_ms:
+            mailbox.backend.delete_expiry(record.due_ms, _TASK_EXPIRY, target)
         if due_ms:
             mailbox.backend.put_expiry(due_ms, _TASK_EXPIRY, target)
-        head.due_ms = due_ms
+        record.due_ms = due_ms
 
     def _on_committed(self, failure: Mq9Error | None, mailbox: Mailbox, task: Task) -> None:
         """Move a task whose last change is committed to the cache, and wake its watchers."""
@@ -1427,15 +1439,15 @@ class TaskStore:
         with mailbox.backend.commit.atomic():
             if not self.has_open_cleanup(mailbox, task):
                 return self._delete(mailbox, task, done)
-            task.head.leave_task_group()
-            task.head.plan_check(self._clock.wall_ms() + SUBTASK_CHECK_S * 1000)
+            task.record.leave_task_group()
+            task.record.plan_check(self._clock.wall_ms() + SUBTASK_CHECK_S * 1000)
             self.stage(mailbox, task, None)
             mailbox.backend.commit.then(done)
             return 1
 
     def _delete(self, mailbox: Mailbox, task: Task, done: Done) -> int:
         self._recent.pop((mailbox.id, task.id), None)
-        head, batch = task.head, mailbox.backend.commit.batch
+        record, batch = task.record, mailbox.backend.commit.batch
         start, stop = task_range(mailbox.id, task.id)
         keys = mailbox.backend.store.keys(_TASK, start, stop, 2 * TASK_EVENTS_MAX + SUBTASKS_MAX)
         if task.staged:  # A descendant has just reported, and its row is not in the store yet.
@@ -1445,28 +1457,30 @@ class TaskStore:
             keys = [*keys, *staged_keys]
         for key in keys:
             batch.delete(_TASK, key)
-        batch.delete(_ORDER, task_order_key(mailbox.id, head.updated_ms, task.id))
-        if head.due_ms:
-            mailbox.backend.delete_expiry(head.due_ms, _TASK_EXPIRY, pack_u64(mailbox.id) + task.id)
+        batch.delete(_ORDER, task_order_key(mailbox.id, record.updated_ms, task.id))
+        if record.due_ms:
+            mailbox.backend.delete_expiry(
+                record.due_ms, _TASK_EXPIRY, pack_u64(mailbox.id) + task.id
+            )
 
         self._outputs.drop(mailbox, task.id)
-        if head.log is not None:
-            drop_log(mailbox, head.log, self._clock.wall_ms())
-        if head.opening.author is not None:
-            forget_stops(self._stops, mailbox, head.opening.author)
-        if head.delay_id:
-            batch.delete(Table.DELAY_ID, delay_id_key(mailbox.id, head.delay_id))
-        mailbox.resize(-head.size - head.extra_size)
+        if record.log is not None:
+            drop_log(mailbox, record.log, self._clock.wall_ms())
+        if record.opening.author is not None:
+            forget_stops(self._stops, mailbox, record.opening.author)
+        if record.delay_id:
+            batch.delete(Table.DELAY_ID, delay_id_key(mailbox.id, record.delay_id))
+        mailbox.resize(-record.size - record.extra_size)
 
-        for kind in list(head.files or ()):
+        for kind in list(record.files or ()):
             self.set_files(mailbox, task, kind, ())
-        if head.object_bytes is not None:
+        if record.object_bytes is not None:
             self._objects.release(mailbox, result_key(mailbox, task.id))
-        if head.has_snapshot_object:
+        if record.has_snapshot_object:
             self.set_snapshot_object(mailbox, task, None)
 
         # Until the commit, this marker hides the rows that the store still has.
-        self._await_commit(mailbox, Task(task.id, head, is_deleted=True))
+        self._await_commit(mailbox, Task(task.id, record, is_deleted=True))
         self._events.on_deleted(mailbox, task)
         mailbox.backend.commit.then(done)
         return len(keys)

@@ -235,8 +235,8 @@ class TaskWatches:
     def _has_news(self, watch: TaskWatch) -> bool:
         if watch.has_news is not None:
             return watch.has_news()
-        head = self._store.durable_head(watch.mailbox, watch.task)
-        return head is None or head.has_ended or head.generation > watch.after
+        record = self._store.durable_record(watch.mailbox, watch.task)
+        return record is None or record.has_ended or record.generation > watch.after
 
     def _now_s(self) -> float:
         return self._mailboxes.clock.monotonic_s()

@@ -2,8 +2,8 @@
 
 The work of a task consists of ordinary messages of its mailbox, which one consumer group gets one
 after the other. This module turns what happens to these messages, and the requests of workers and
-callers, into transitions of the task. `TaskHead` (task_store.py) defines the transitions and their
-invariants, and docs/design/tasks.md has the reasons.
+callers, into transitions of the task. `TaskRecord` (task_store.py) defines the transitions and
+their invariants, and docs/design/tasks.md has the reasons.
 
     cause                                    new state, and what else changes in the same commit
     SEND opens the task                      submitted
@@ -113,7 +113,7 @@ from broker_node.mailbox.tasks.task_store import (
     OWN_NODE,
     Task,
     TaskEvent,
-    TaskHead,
+    TaskRecord,
     TaskStore,
     keep_ms,
 )
@@ -199,7 +199,7 @@ class Tasks:
         task = self.store.find(mailbox, task_id)
         if task is None:
             raise missing_task(mailbox, task_id)
-        if task.head.state in ENDED:
+        if task.record.state in ENDED:
             raise _ended(task)
         return task
 
@@ -215,13 +215,13 @@ class Tasks:
         self.ranking.update(mailbox, task)
 
     def on_deleted(self, mailbox: Mailbox, task: Task) -> None:
-        head = task.head
-        if head.entry is not None:
+        record = task.record
+        if record.entry is not None:
             self.ranking.remove(mailbox, task)
-        if head.labels is not None:
-            remove_labels(mailbox, task, head.labels, self._clock.wall_ms())
-        is_erased = head.erase_after is not None
-        if head.has_parent and (is_erased or head.state is TaskState.COMPLETED):
+        if record.labels is not None:
+            remove_labels(mailbox, task, record.labels, self._clock.wall_ms())
+        is_erased = record.erase_after is not None
+        if record.has_parent and (is_erased or record.state is TaskState.COMPLETED):
             self.subtasks.on_deleted(mailbox, task)
         self._references.on_deleted(mailbox, task)
 
@@ -230,33 +230,33 @@ class Tasks:
 
     def on_member(self, mailbox: Mailbox, task: Task, previous: TaskState | None) -> None:
         """Tell the task group of a new state, with a note if the group is in another mailbox."""
-        if task.head.task_group:
+        if task.record.task_group:
             self.groups.on_state(mailbox, task, previous)
         else:
             self._references.tell_group(mailbox, task)
 
     def on_event(self, mailbox: Mailbox, task: Task, event: TaskEvent, result: bytes) -> None:
         """Free what a task holds when it ends, and copy each event to its session."""
-        head, state = task.head, event.state
+        record, state = task.record, event.state
         if state in ENDED:
-            group = mailbox.groups.get(head.group or "")
+            group = mailbox.groups.get(record.group or "")
             if group is not None:
                 self._withdraw(mailbox, group, task)
-            if head.log is not None:
-                self._waits.remove_continuation(mailbox, head.log)
-            if head.held_key is not None:
+            if record.log is not None:
+                self._waits.remove_continuation(mailbox, record.log)
+            if record.held_key is not None:
                 release_place(mailbox, task)
             if state in ENDED_WITHOUT_RESULT:
                 self._keep_input(mailbox, task)
                 self.cleanups.on_unfinished(mailbox, task)
-            if head.first:  # Retention has kept this message for the open task.
+            if record.first:  # Retention has kept this message for the open task.
                 self._writer.retention.on_released(mailbox)
-            if head.delayed_ms or head.quarantine:
+            if record.delayed_ms or record.quarantine:
                 self._remove_pending_input(mailbox, task)
             if self._writer.mailboxes.quotas.crowded:
                 self._writer.mailboxes.events.pressure.on_finished(mailbox)
 
-        if head.opening.session:
+        if record.opening.session:
             self.sessions.copy_event(mailbox, task, event, result)
             if state in ENDED:
                 self.turns.on_ended(mailbox, task)
@@ -265,7 +265,7 @@ class Tasks:
 
     def _remove_pending_input(self, mailbox: Mailbox, task: Task) -> None:
         """Remove the input of a task that ends before this input has reached the mailbox."""
-        if task.head.quarantine:
+        if task.record.quarantine:
             self.reviews.end(mailbox, task)
         else:
             self._remove_delayed(mailbox, task)
@@ -276,15 +276,15 @@ class Tasks:
         Other inputs stay until their mailbox needs the space. Copying these too would let a
         cancellation make the mailbox fuller.
         """
-        head = task.head
+        record = task.record
         may_leave = (
-            head.state is TaskState.FAILED
-            or head.deadline_ms
+            record.state is TaskState.FAILED
+            or record.deadline_ms
             or mailbox.definition.retention == UNTIL_ACKED
         )
         if (
             may_leave
-            and not head.moved_to
+            and not record.moved_to
             and self._writer.mailboxes.owner.feature_level >= SUBTASKS
         ):
             self.inputs.keep(mailbox, task)
@@ -294,7 +294,7 @@ class Tasks:
 
         A later message that is READY stays, because a FETCH may be examining it.
         """
-        for _, msg_id in task.head.messages:
+        for _, msg_id in task.record.messages:
             delivery = group.separate_by_id().get(msg_id)
             if delivery is None:
                 continue
@@ -308,7 +308,7 @@ class Tasks:
         for group in mailbox.groups.values():
             for task_id in [stored.task for stored in group.stored.values() if stored.task]:
                 task = self.store.find(mailbox, task_id)
-                if task is not None and task.head.has_ended:
+                if task is not None and task.record.has_ended:
                     self._withdraw(mailbox, group, task)
 
     # --- Messages of callers ----------------------------------------------------------------------
@@ -316,30 +316,34 @@ class Tasks:
     def check_message(self, mailbox: Mailbox, task_id: bytes, message: NewMessage) -> Task:
         """Return the task to which a caller sends a further message, or raise why it may not."""
         task = self.get_open(mailbox, task_id)
-        head, if_generation = task.head, message.options.if_generation
+        record, if_generation = task.record, message.options.if_generation
 
         # The answer to a keyed question is valid although later events have followed the question.
-        question = head.keyed_question
-        if question is not None and question.is_open_for(if_generation) and len(head.messages) <= 1:
+        question = record.keyed_question
+        if (
+            question is not None
+            and question.is_open_for(if_generation)
+            and len(record.messages) <= 1
+        ):
             if question.ask is not None:
                 question.ask.check(message.header, message.payload)
             return task
 
-        if if_generation not in (_ANY_GENERATION, head.generation):
-            raise error("TASK_CHANGED", task=task_id.decode(), generation=head.generation)
-        if head.delayed_ms:
+        if if_generation not in (_ANY_GENERATION, record.generation):
+            raise error("TASK_CHANGED", task=task_id.decode(), generation=record.generation)
+        if record.delayed_ms:
             raise error(
                 "INVALID_REQUEST", reason="the task is delayed, and accepts messages when it is due"
             )
-        if head.quarantine:
+        if record.quarantine:
             raise error("INVALID_REQUEST", reason=HELD_REASON)
-        if len(head.messages) >= TASK_MESSAGES_MAX:
+        if len(record.messages) >= TASK_MESSAGES_MAX:
             raise error(
                 "LIMIT_EXCEEDED",
                 reason=f"{TASK_MESSAGES_MAX} messages of the task that no worker has processed",
             )
-        if head.ask is not None:
-            head.ask.check(message.header, message.payload)
+        if record.ask is not None:
+            record.ask.check(message.header, message.payload)
         return task
 
     def open(
@@ -374,8 +378,10 @@ class Tasks:
         search for the id in the store, and several calls.
         """
         tier = options.tier
-        head = TaskHead(_SUBMITTED, self._clock.wall_ms(), 0, opening, messages=[(tier, msg_id)])
-        task = Task(opening.task, head)
+        record = TaskRecord(
+            _SUBMITTED, self._clock.wall_ms(), 0, opening, messages=[(tier, msg_id)]
+        )
+        task = Task(opening.task, record)
         if options.tags or is_chosen(options.idempotency_id):
             self._add_labels(mailbox, task, options, msg_id)
         self.store.stage(mailbox, task, TaskEvent(_SUBMITTED, tier=tier, msg_id=msg_id))
@@ -398,7 +404,7 @@ class Tasks:
         if not refusal:
             return self._begin(mailbox, task, options.tier, msg_id)
         self.store.change(mailbox, task, TaskEvent(TaskState.REJECTED, reason=refusal))
-        return task.head.generation
+        return task.record.generation
 
     def open_held(
         self, mailbox: Mailbox, opening: TaskOpening, message: NewMessage, letter: Transfer
@@ -409,25 +415,25 @@ class Tasks:
         if options.task_group:
             self._join_group(mailbox, task, options, DELAYED_ID)
         self.reviews.begin(mailbox, task, message, letter)
-        return task.head.generation
+        return task.record.generation
 
     def _join_group(self, mailbox: Mailbox, task: Task, options: SendOptions, msg_id: int) -> None:
-        task.head.join_task_group(options.task_group, options.task_index)
+        task.record.join_task_group(options.task_group, options.task_index)
         self.groups.add(mailbox, options.task_group, options.task_index, Member(task.id, msg_id))
 
     def _new(
         self, mailbox: Mailbox, opening: TaskOpening, options: SendOptions, msg_id: int
     ) -> Task:
         """Return a task that has no message and no event yet."""
-        head = TaskHead(_SUBMITTED, self._clock.wall_ms(), opening.generation, opening)
+        record = TaskRecord(_SUBMITTED, self._clock.wall_ms(), opening.generation, opening)
         if msg_id < DELAYED_ID:
             delay_id = -msg_id
-            head.delay_until(delay_id, self.delays.find(mailbox, delay_id).due_ms)
+            record.delay_until(delay_id, self.delays.find(mailbox, delay_id).due_ms)
         elif opening.alternatives:
-            head.plan_start_check(head.created_ms + opening.start_within_ms)
+            record.plan_start_check(record.created_ms + opening.start_within_ms)
         if options.ttl_ms:
-            head.set_deadline(options.ttl_ms)
-        task = Task(opening.task, head)
+            record.set_deadline(options.ttl_ms)
+        task = Task(opening.task, record)
         self._add_labels(mailbox, task, options, msg_id)
         return task
 
@@ -449,7 +455,7 @@ class Tasks:
         if is_in_mailbox:
             return self.add_message(mailbox, task, tier, msg_id)
         self.store.change(mailbox, task, TaskEvent(_SUBMITTED))
-        return task.head.generation
+        return task.record.generation
 
     def add_message(
         self,
@@ -461,16 +467,16 @@ class Tasks:
         if_generation: int = _ANY_GENERATION,
     ) -> int:
         """Queue a staged message for a task, and return the generation of the event."""
-        head = task.head
-        if head.state in ENDED:
-            return head.generation
-        is_answer = head.state in ASKING and not head.messages
-        head.add_message(tier, msg_id, if_generation)
+        record = task.record
+        if record.state in ENDED:
+            return record.generation
+        is_answer = record.state in ASKING and not record.messages
+        record.add_message(tier, msg_id, if_generation)
         if is_answer and self._writer.mailboxes.owner.feature_level >= STEPS:
             self.store.put_first(mailbox, task)
-        state = _WORKING if head.state is _WORKING else _SUBMITTED
+        state = _WORKING if record.state is _WORKING else _SUBMITTED
         self.store.change(mailbox, task, TaskEvent(state, tier=tier, msg_id=msg_id))
-        return head.generation
+        return record.generation
 
     # --- Other mailboxes --------------------------------------------------------------------------
 
@@ -505,8 +511,8 @@ class Tasks:
         self, mailbox: Mailbox, child: Task, transfer: Transfer, opening: TaskOpening, msg_id: int
     ) -> None:
         """Handle the input of an existing subtask, which a retried parent has sent again."""
-        if child.head.state in ENDED_WITHOUT_RESULT and not child.head.moved_to:
-            child.head.adopt_opening(opening)
+        if child.record.state in ENDED_WITHOUT_RESULT and not child.record.moved_to:
+            child.record.adopt_opening(opening)
             self.reruns.begin(mailbox, child, (transfer.tier, msg_id), transfer.ttl_ms)
             self.add_files(mailbox, opening.task, transfer.files)
             return
@@ -514,7 +520,7 @@ class Tasks:
         # The child need not start again, so its group only acknowledges the message.
         for link in transfer.files:
             self._objects.send_hold(mailbox.backend, mailbox.slot, link, -1)
-        child.head.note_spare_input()
+        child.record.note_spare_input()
         self.store.stage(mailbox, child, None)
 
     def on_note(self, backend: StorageBackend, address: bytes, data: bytes) -> None:
@@ -569,14 +575,14 @@ class Tasks:
         if task is None:
             return None, ()
         receipt = None
-        if task.head.group == group.name:
+        if task.record.group == group.name:
             receipt = DeadLetterReceipt(mailbox.address, task.id, item.msg_id)
         return receipt, self.store.files(mailbox, task, ObjectRow.FILE)
 
     def has_stored_work(self, mailbox: Mailbox, task_id: bytes) -> bool:
         """Whether the task has steps or subtasks, which a new task with its input would repeat."""
         task = self.store.find(mailbox, task_id) if task_id else None
-        return task is not None and _has_stored_work(task.head)
+        return task is not None and _has_stored_work(task.record)
 
     # --- Deliveries -------------------------------------------------------------------------------
 
@@ -597,19 +603,19 @@ class Tasks:
         if task is None:
             _skip(mailbox, group, delivery)
             return None
-        head, msg_id = task.head, delivery.msg_id
+        record, msg_id = task.record, delivery.msg_id
         if group.reserved:
             group.reserved.discard((msg_id,))
-        if head.task_group or head.cleanup or head.dismissal:
+        if record.task_group or record.cleanup or record.dismissal:
             self._stop_if_unwanted(mailbox, task)
 
-        if head.group is not None:
-            if head.group not in mailbox.groups:
-                head.leave_consumer_group()
-            elif head.group != group.name:
+        if record.group is not None:
+            if record.group not in mailbox.groups:
+                record.leave_consumer_group()
+            elif record.group != group.name:
                 return _lease_for_other_group(mailbox, task, group, delivery, message, lease)
 
-        if head.state in ENDED or (delivery.tier, msg_id) not in head.messages:
+        if record.state in ENDED or (delivery.tier, msg_id) not in record.messages:
             _skip(mailbox, group, delivery)
             return None
         if task.current != msg_id:
@@ -617,7 +623,9 @@ class Tasks:
             self._fetcher.leases.shorten_pause(mailbox, group, task.current)
             return None
 
-        has_history = head.log is not None or head.processed or head.cleanup or head.not_before_ms
+        has_history = (
+            record.log is not None or record.processed or record.cleanup or record.not_before_ms
+        )
         if has_history or group.declines:
             for_run = self._prepare_run(
                 mailbox, task, message, group=group, delivery=delivery, lease=lease
@@ -639,21 +647,21 @@ class Tasks:
         lease: Lease,
     ) -> StoredMessage | None:
         """Return the message with which a task with earlier work runs, or None as `lease` does."""
-        head = task.head
-        if head.cleanup or head.not_before_ms:
+        record = task.record
+        if record.cleanup or record.not_before_ms:
             pause_ms = self.cleanups.pause_ms(mailbox, task)
             if pause_ms:
                 self._fetcher.leases.delay(mailbox, group, [delivery], pause_ms / 1000)
                 return None
 
         if self.versions.reserve_declined(
-            mailbox, head, group=group, delivery=delivery, lease=lease
+            mailbox, record, group=group, delivery=delivery, lease=lease
         ):
             return None
 
-        if head.log is not None:
+        if record.log is not None:
             is_reserved = self.versions.reserve_for_others(
-                mailbox, head, group=group, delivery=delivery, lease=lease
+                mailbox, record, group=group, delivery=delivery, lease=lease
             )
             if is_reserved:
                 return None
@@ -663,34 +671,34 @@ class Tasks:
                     _skip(mailbox, group, delivery)
                 return task_input
 
-        if head.processed:
+        if record.processed:
             return self.inputs.with_task_trace(mailbox, task, delivery.msg_id, message)
         return message
 
     def _stop_if_unwanted(self, mailbox: Mailbox, task: Task) -> None:
         """End a task that no worker may get, because of its group, its clean-up or an ancestor."""
-        head = task.head
-        if head.task_group:
+        record = task.record
+        if record.task_group:
             self.groups.stop_if_canceled(mailbox, task)
-        if head.cleanup:
+        if record.cleanup:
             self.cleanups.stop_if_failed(mailbox, task)
-        if head.dismissal and not head.has_ended:
-            self.store.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=head.dismissal))
+        if record.dismissal and not record.has_ended:
+            self.store.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=record.dismissal))
 
     def _begin_attempt(
         self, mailbox: Mailbox, task: Task, group: Group, delivery: Delivery, lease: Lease
     ) -> None:
         """Store the lease and the event `working` in one commit, so no crash forgets an attempt."""
-        head = task.head
+        record = task.record
         with mailbox.backend.commit.atomic():
             group.lease(lease, delivery)
             stored = group.stored.setdefault(delivery.msg_id, StoredDelivery(delivery.tier, 0))
             stored.task = task.id
             self._fetcher.leases.store(mailbox, group, delivery, fence=lease.fence)
 
-            was_paused = head.pause is not None
-            head.begin_attempt(group.name, lease)
-            if head.held_key is not None:
+            was_paused = record.pause is not None
+            record.begin_attempt(group.name, lease)
+            if record.held_key is not None:
                 release_place(mailbox, task)
             self.store.stage(mailbox, task, TaskEvent(_WORKING))
             if was_paused:
@@ -701,8 +709,8 @@ class Tasks:
         task = self.store.find(mailbox, task_id)
         return (
             task is not None
-            and not task.head.has_ended
-            and any(each == msg_id for _, each in task.head.messages)
+            and not task.record.has_ended
+            and any(each == msg_id for _, each in task.record.messages)
         )
 
     def is_needed(self, mailbox: Mailbox, task_id: bytes, msg_id: int) -> bool:
@@ -711,12 +719,12 @@ class Tasks:
         The input is needed to the end, because it becomes the dead letter if the task fails.
         """
         task = self.store.find(mailbox, task_id)
-        if task is None or task.head.has_ended:
+        if task is None or task.record.has_ended:
             return False
-        head = task.head
-        if head.first is not None and head.first[1] == msg_id:
+        record = task.record
+        if record.first is not None and record.first[1] == msg_id:
             return True
-        return any(queued_id == msg_id for _, queued_id in head.messages)
+        return any(queued_id == msg_id for _, queued_id in record.messages)
 
     def on_returned(
         self,
@@ -731,15 +739,15 @@ class Tasks:
         latest failure of the delivery, and the attempt counts as failed if there is such a reason.
         """
         for task, delivery in self._tasks_of(mailbox, group, deliveries):
-            head = task.head
-            if head.state is not _WORKING or head.pause is not None:
+            record = task.record
+            if record.state is not _WORKING or record.pause is not None:
                 continue
             is_postponed = reason is not None and delivery.state == DELAYED
-            if is_postponed and head.attempts:
-                head.attempts[-1].end_with_wait(self._clock.wall_ms(), head.generation + 1)
+            if is_postponed and record.attempts:
+                record.attempts[-1].end_with_wait(self._clock.wall_ms(), record.generation + 1)
             decline = (group.declines or {}).get(delivery.msg_id)
-            if decline is not None and decline.is_rejected and head.attempts:
-                head.attempts[-1].reject(self._clock.wall_ms(), head.generation + 1)
+            if decline is not None and decline.is_rejected and record.attempts:
+                record.attempts[-1].reject(self._clock.wall_ms(), record.generation + 1)
             failures = group.stored[task.current].attempts
             if reason is not None:
                 text = reason
@@ -747,18 +755,18 @@ class Tasks:
             else:
                 text = failures[-1][1] if failures else ""
                 if text:
-                    head.count_failed_attempt()
+                    record.count_failed_attempt()
             self.store.change(mailbox, task, TaskEvent(_SUBMITTED, reason=text))
 
     def note_deferred(self, mailbox: Mailbox, task: Task) -> None:
         """Let the next report check whether this task defers with a kept error."""
-        if task.head.warnings and len(self.deferred) < _DEFERRED_MAX:
+        if task.record.warnings and len(self.deferred) < _DEFERRED_MAX:
             self.deferred.add((mailbox.id, task.id))
 
     def on_resumed(self, mailbox: Mailbox, group: Group, delivery: Delivery) -> None:
         """Continue an attempt, because the worker of an expired lease has its message again."""
         for task, _ in self._tasks_of(mailbox, group, (delivery,)):
-            task.head.resume_attempt()
+            task.record.resume_attempt()
             self.store.change(mailbox, task, TaskEvent(_WORKING))
 
     def on_processed(
@@ -770,11 +778,11 @@ class Tasks:
         """
         for task, _ in self._tasks_of(mailbox, group, deliveries):
             self._questions.close(mailbox, task, group)
-            is_last = bool(failure) or len(task.head.messages) == 1
+            is_last = bool(failure) or len(task.record.messages) == 1
             self._end_message(mailbox, task, group, is_last=is_last)
             if failure:
                 state = TaskState.FAILED
-            elif task.head.messages:
+            elif task.record.messages:
                 state = _SUBMITTED
             else:
                 state = TaskState.COMPLETED
@@ -787,7 +795,7 @@ class Tasks:
         """
         task_id = task_in(item.message.header)
         task = self.store.find(mailbox, task_id) if task_id else None
-        if task is None or not task.head.processed or task.current != item.msg_id:
+        if task is None or not task.record.processed or task.current != item.msg_id:
             return item
         return self.inputs.find(mailbox, task) or item
 
@@ -797,7 +805,7 @@ class Tasks:
         if stored is None or not stored.task:
             return None
         task = self.store.find(mailbox, stored.task)
-        return _ended(task) if task is not None and task.head.has_ended else None
+        return _ended(task) if task is not None and task.record.has_ended else None
 
     def _tasks_of(
         self, mailbox: Mailbox, group: Group, deliveries: Iterable[Delivery]
@@ -808,7 +816,7 @@ class Tasks:
             if stored is None or not stored.task:
                 continue
             task = self.store.find(mailbox, stored.task)
-            if task is not None and not task.head.has_ended and task.current == delivery.msg_id:
+            if task is not None and not task.record.has_ended and task.current == delivery.msg_id:
                 yield task, delivery
 
     def _end_message(self, mailbox: Mailbox, task: Task, group: Group, *, is_last: bool) -> None:
@@ -816,22 +824,22 @@ class Tasks:
 
         `is_last` says that the task is about to end.
         """
-        head = task.head
-        if not is_last and head.options is None:
+        record = task.record
+        if not is_last and record.options is None:
             first = self.inputs.find(mailbox, task)
             if first is not None:
                 options = options_in(first.message.header)
-                head.outlive_first_message((first.tier, first.msg_id), options)
+                record.outlive_first_message((first.tier, first.msg_id), options)
         # A later run may begin again with the input, and then needs its object.
-        may_have_object = not head.processed and mailbox.hints.has_links is not False
+        may_have_object = not record.processed and mailbox.hints.has_links is not False
         if may_have_object and self._objects.keep(mailbox, task.current, is_kept=True):
-            head.keep_input_object(task.current)
-        if head.log is not None:
-            head.log.refused = ()
-            self._waits.remove_continuation(mailbox, head.log)
-        head.finish_message()
+            record.keep_input_object(task.current)
+        if record.log is not None:
+            record.log.refused = ()
+            self._waits.remove_continuation(mailbox, record.log)
+        record.finish_message()
 
-        if not head.messages:
+        if not record.messages:
             return
         following = group.separate_by_id().get(task.current)
         if following is not None and following.state == DELAYED:
@@ -856,24 +864,24 @@ class Tasks:
         is_new = update.if_generation == 0 and self.store.find(mailbox, task_id) is None
         if is_new:
             opening = TaskOpening(task_id)
-            task = Task(task_id, TaskHead(_SUBMITTED, self._clock.wall_ms(), 0, opening))
+            task = Task(task_id, TaskRecord(_SUBMITTED, self._clock.wall_ms(), 0, opening))
         else:
             task = self.get_open(mailbox, task_id)
         self._check_update(mailbox, task, update, is_new=is_new)
 
         if update.fence:
             task, state = self._update_delivery(mailbox, task, update)
-        elif update.if_generation != task.head.generation:
-            raise error("TASK_CHANGED", task=task_id.decode(), generation=task.head.generation)
+        elif update.if_generation != task.record.generation:
+            raise error("TASK_CHANGED", task=task_id.decode(), generation=task.record.generation)
         else:
-            state = update.state or task.head.state
+            state = update.state or task.record.state
             if update.is_event:
-                task.head.close_keyed_question()
+                task.record.close_keyed_question()
         self._stage_attachments(mailbox, task, update)
 
-        head = task.head
+        record = task.record
         event = None
-        if not head.generation or update.is_event:  # Each task begins with an event.
+        if not record.generation or update.is_event:  # Each task begins with an event.
             event = TaskEvent(state, reason=update.reason, event=update.event, ask=update.ask)
         elif not update.changes_rows:
             done(None)  # The request has only renewed the lease.
@@ -883,7 +891,7 @@ class Tasks:
         self.store.stage(mailbox, task, event, update.result, update.snapshot)
 
         self._wait_or_report(mailbox, task, update)
-        if head.held_key is not None and task.current and head.continued is None:
+        if record.held_key is not None and task.current and record.continued is None:
             advance_waiting_message(mailbox, task)
             self.store.stage(mailbox, task, None)
         mailbox.backend.commit.then(done)
@@ -898,24 +906,26 @@ class Tasks:
 
     def _stage_attachments(self, mailbox: Mailbox, task: Task, update: TaskUpdate) -> None:
         """Stage the steps, objects, traceback and tags of an update, before the task itself."""
-        head = task.head
+        record = task.record
         has_value = update.result or update.snapshot
         if update.steps:
             # A request has one object. It belongs to the result or the snapshot, if there is one.
             link = None if has_value else update.link
             self._steps.append(mailbox, task, update.steps, link=link)
-            if head.running:
-                head.announce_steps(_still_running(head.running, update.steps))
+            if record.running:
+                record.announce_steps(_still_running(record.running, update.steps))
         if update.running is not None:
-            head.announce_steps(update.running)
+            record.announce_steps(update.running)
         if update.free is not None:
-            log, now_ms = head.ensure_log(), self._clock.wall_ms()
+            log, now_ms = record.ensure_log(), self._clock.wall_ms()
             free_steps(mailbox, log, update.free.steps, now_ms)
             free_signals(mailbox, log, update.free.signals, now_ms + self._writer.dedup_window_ms)
             self.subtasks.free(mailbox, task, update.free.children)
         if has_value:
             brings_objects = update.link is not None or update.files
-            had_objects = head.files or head.has_snapshot_object or head.object_bytes is not None
+            had_objects = (
+                record.files or record.has_snapshot_object or record.object_bytes is not None
+            )
             if brings_objects or had_objects:
                 self._attach_objects(mailbox, task, update)
         if update.traceback:
@@ -929,7 +939,7 @@ class Tasks:
         """Raise an error if the update cannot be stored."""
         size = len(update.event) + len(update.result)
         if update.snapshot:  # It replaces the previous snapshot, so only its growth counts.
-            size += max(len(update.snapshot) - task.head.snapshot_size, 0)
+            size += max(len(update.snapshot) - task.record.snapshot_size, 0)
         if update.steps:
             self._steps.check_count(task, update.steps)
             size += self._steps.size_of(update.steps)
@@ -940,14 +950,14 @@ class Tasks:
             self._writer.check_capacity(mailbox, size)
         elif ends_task:
             check_outcome_capacity(self._writer, mailbox, size)
-        elif task.head.quarantine:
+        elif task.record.quarantine:
             raise error("INVALID_REQUEST", reason=HELD_REASON)
         elif size:
             check_task_capacity(self._writer, mailbox, task, size)
 
         if update.wait is not None:
             self._waits.check(mailbox, task)
-        if not update.fence and task.head.is_waiting:
+        if not update.fence and task.record.is_waiting:
             keeps_state = update.state in (None, _WORKING)
             if not (ends_task or keeps_state):
                 raise error(
@@ -963,12 +973,12 @@ class Tasks:
         result_files = update.files if update.result else ()
         held = [self._objects.hold(mailbox, link) for link in result_files]
         snapshot_link = None if update.result else update.link
-        if update.snapshot and (task.head.has_snapshot_object or snapshot_link is not None):
+        if update.snapshot and (task.record.has_snapshot_object or snapshot_link is not None):
             self.store.set_snapshot_object(mailbox, task, snapshot_link)
         if not update.result:
             return
         self.store.set_result_object(mailbox, task, update.link)
-        if update.files or task.head.files:
+        if update.files or task.record.files:
             self.store.set_files(mailbox, task, ObjectRow.RESULT_FILE, held)
 
     def _update_delivery(
@@ -983,28 +993,28 @@ class Tasks:
         group, delivery, lease = self._delivery_of(mailbox, task, update.fence)
         # If an expired lease has just continued, that has staged a newer version of the task.
         task = mailbox.staged.tasks.get(task.id, task)
-        head = task.head
+        record = task.record
         if update.steps and mailbox.definition.key_limit:
             note_backoffs(task, update.steps)
 
         if update.pause is not None:
-            self.versions.pause(mailbox, head, update.pause, group=group, delivery=delivery)
+            self.versions.pause(mailbox, record, update.pause, group=group, delivery=delivery)
             return task, state
         if state is _WORKING and update.wait is None:
-            if delivery.count > 1 and _is_progress(head, update):
+            if delivery.count > 1 and _is_progress(record, update):
                 delivery.count = 1  # Earlier failures no longer lead to a dead letter.
                 self._fetcher.leases.store_leased(mailbox, group, delivery)
             self._fetcher.leases.renew(mailbox, group, lease, update.owner, update.lease_ms)
             return task, state
 
-        if update.question_key or head.keyed_question is not None:
+        if update.question_key or record.keyed_question is not None:
             state = self._questions.update(mailbox, task, group, update)
         if state not in ENDED and self._writer.mailboxes.owner.feature_level >= TASK_LABELS:
             hold_place(mailbox, task, update.wait)
         GroupStore.stage_changes(mailbox, group, group.ack([delivery]))
         self._fetcher.on_capacity(mailbox, group)
-        if state is _REJECTED and self.rerouting.passes_rejection_on(head):
-            head.reject_here(self._clock.wall_ms())
+        if state is _REJECTED and self.rerouting.passes_rejection_on(record):
+            record.reject_here(self._clock.wall_ms())
             return task, _SUBMITTED
         self._end_message(mailbox, task, group, is_last=state in ENDED)
         return task, state
@@ -1035,7 +1045,7 @@ class Tasks:
         self, mailbox: Mailbox, task: Task, fence: int
     ) -> tuple[Group, Delivery, Lease]:
         """Return where the worker with this token holds the task. Raises DELIVERY_LOST."""
-        name, msg_id = task.head.group, task.current
+        name, msg_id = task.record.group, task.current
         # Without a current message, as during a wait, the task has no worker.
         group = self._fetcher.groups.find(mailbox, name) if name is not None and msg_id else None
         if group is not None:
@@ -1049,7 +1059,7 @@ class Tasks:
     def cancel(self, mailbox: Mailbox, task_id: bytes, reason: str, done: Done) -> None:
         """Cancel a task. A second request succeeds too."""
         task = self.store.find(mailbox, task_id)
-        if task is None or task.head.state is not TaskState.CANCELED:
+        if task is None or task.record.state is not TaskState.CANCELED:
             task = self.get_open(mailbox, task_id)
             self.store.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=reason))
         mailbox.backend.commit.then(done)
@@ -1059,12 +1069,12 @@ class Tasks:
     def postpone(self, mailbox: Mailbox, task_id: bytes, due_ms: int, done: Done) -> None:
         """Change the due time of a delayed task, also to an earlier one."""
         task = self.get_open(mailbox, task_id)
-        head = task.head
-        if not head.delayed_ms:
-            raise error("TASK_CHANGED", task=task_id.decode(), generation=head.generation)
+        record = task.record
+        if not record.delayed_ms:
+            raise error("TASK_CHANGED", task=task_id.decode(), generation=record.generation)
         with mailbox.backend.commit.atomic():
-            self.delays.move(mailbox, head.delay_id, due_ms, ignore_result)
-            head.postpone(due_ms)
+            self.delays.move(mailbox, record.delay_id, due_ms, ignore_result)
+            record.postpone(due_ms)
             self.store.change(mailbox, task, None)
             mailbox.backend.commit.then(done)
 
@@ -1073,9 +1083,9 @@ class Tasks:
         task = self.store.find(mailbox, task_id)
         if task is None:
             raise error("MESSAGE_NOT_FOUND")
-        head = task.head
-        was_due = bool(head.messages or head.processed)
-        has_other_end = head.has_ended and head.state is not TaskState.CANCELED
+        record = task.record
+        was_due = bool(record.messages or record.processed)
+        has_other_end = record.has_ended and record.state is not TaskState.CANCELED
         if was_due or has_other_end:
             raise error("MESSAGE_NOT_FOUND")
         self.cancel(mailbox, task_id, "", done)
@@ -1085,18 +1095,18 @@ class Tasks:
 
         If the message cannot be found, a group acknowledges it when it is due.
         """
-        task.head.cancel_delay()
+        task.record.cancel_delay()
         try:
-            self.delays.cancel(mailbox, task.head.delay_id, ignore_result)
+            self.delays.cancel(mailbox, task.record.delay_id, ignore_result)
         except StorageError as failure:
             self._writer.mailboxes.report_corruption(mailbox, failure)
 
     def on_promoted(self, mailbox: Mailbox, task_id: bytes, tier: int, msg_id: int) -> None:
         """Give a delayed task its message, which has become due and is staged."""
         task, now_ms = self.store.find(mailbox, task_id), self._clock.wall_ms()
-        if task is None or not task.head.delayed_ms:
+        if task is None or not task.record.delayed_ms:
             return
-        task.head.end_delay(now_ms)
+        task.record.end_delay(now_ms)
         self.add_message(mailbox, task, tier, msg_id)
 
     # --- Time -------------------------------------------------------------------------------------
@@ -1109,40 +1119,40 @@ class Tasks:
         """
         task = self.store.find(mailbox, task_id)
         now_ms = self._clock.wall_ms()
-        if task is None or not _is_due(task.head.due_ms, now_ms):
+        if task is None or not _is_due(task.record.due_ms, now_ms):
             return 1
-        head = task.head
-        head.on_expiry_row_deleted()
-        if head.erase_after is not None:
+        record = task.record
+        record.on_expiry_row_deleted()
+        if record.erase_after is not None:
             has_more = self.erasure.step(mailbox, task)
             return RECLAIM_PER_TICK if has_more else STEP_ROWS
-        if head.cancel_after is not None:
+        if record.cancel_after is not None:
             return self.subtasks.cancel_next(mailbox, task)
-        if head.pack_after is not None:
+        if record.pack_after is not None:
             return self._packer.pack_next(mailbox, task)
-        if head.has_ended and not head.has_parent:
+        if record.has_ended and not record.has_parent:
             return self._expire(mailbox, task, now_ms)
 
-        is_start_due = _is_due(head.start_by_ms, now_ms)
-        head.defer_checks(now_ms)
+        is_start_due = _is_due(record.start_by_ms, now_ms)
+        record.defer_checks(now_ms)
         own_rows = _CHANGE_ROWS
-        if head.has_ended:
+        if record.has_ended:
             self.subtasks.check_parent(mailbox, task)
-        elif head.dismissal or _is_due(head.opening.parent_deadline_ms, now_ms):
-            reason = head.dismissal or "the deadline of its parent has passed"
+        elif record.dismissal or _is_due(record.opening.parent_deadline_ms, now_ms):
+            reason = record.dismissal or "the deadline of its parent has passed"
             self.store.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=reason))
-        elif _is_due(head.deadline_ms, now_ms):
+        elif _is_due(record.deadline_ms, now_ms):
             self._fail(mailbox, task, "the deadline has passed")
         elif self._waits.is_due(task):
             with mailbox.backend.commit.atomic():
                 own_rows = self._waits.on_due(mailbox, task)
-        elif head.ask is not None and _is_due(head.ask.deadline_ms, now_ms):
-            self._answer_by_default(mailbox, task, head.ask.default)
+        elif record.ask is not None and _is_due(record.ask.deadline_ms, now_ms):
+            self._answer_by_default(mailbox, task, record.ask.default)
         elif is_start_due:
             self.rerouting.check(mailbox, task)
         else:
             self.subtasks.check_parent(mailbox, task)
-        return own_rows + _CHANGE_ROWS * len(head.opening.ancestors)
+        return own_rows + _CHANGE_ROWS * len(record.opening.ancestors)
 
     def _fail(self, mailbox: Mailbox, task: Task, reason: str) -> None:
         self.store.change(mailbox, task, TaskEvent(TaskState.FAILED, reason=reason))
@@ -1152,12 +1162,12 @@ class Tasks:
 
         The EXPIRY row can also stem from a shorter `task_keep`, or from a check of the rank.
         """
-        is_over = task.head.updated_ms + keep_ms(mailbox) <= now_ms
-        if task.head.is_routed and (is_over or task.head.followed is not None):
+        is_over = task.record.updated_ms + keep_ms(mailbox) <= now_ms
+        if task.record.is_routed and (is_over or task.record.followed is not None):
             with mailbox.backend.commit.atomic():
                 if self._references.keep_if_linked(mailbox, task):
                     return 2 * _CHANGE_ROWS
-        if is_over and not task.head.task_group:
+        if is_over and not task.record.task_group:
             return self.store.delete(mailbox, task, ignore_result)
         self.store.change(mailbox, task, None)
         return _CHANGE_ROWS
@@ -1200,38 +1210,40 @@ def _lease_for_other_group(
 
     The group skips what the broker has stored for the owner: continuations and clean-up tasks.
     """
-    if is_continuation(task, message) or task.head.cleanup_of:
+    if is_continuation(task, message) or task.record.cleanup_of:
         _skip(mailbox, group, delivery)
         return None
     group.lease(lease, delivery)
     return message._replace(header=without_task(message.header))
 
 
-def _has_stored_work(head: TaskHead) -> bool:
-    has_steps = head.log is not None and bool(head.log.count or head.log.saved_at)
-    has_subtasks = head.family is not None and bool(head.family.descendants)
+def _has_stored_work(record: TaskRecord) -> bool:
+    has_steps = record.log is not None and bool(record.log.count or record.log.saved_at)
+    has_subtasks = record.family is not None and bool(record.family.descendants)
     return has_steps or has_subtasks
 
 
-def _is_restarted(head: TaskHead, msg_id: int) -> bool:
+def _is_restarted(record: TaskRecord, msg_id: int) -> bool:
     """Whether the latest attempt follows a retry or a rejection, and has nothing to continue."""
-    is_input = head.rerun_id == msg_id or not head.processed
-    follows_end = len(head.attempts) > 1 and head.attempts[-2].outcome in ENDED
-    return is_input and follows_end and not _has_stored_work(head)
+    is_input = record.rerun_id == msg_id or not record.processed
+    follows_end = len(record.attempts) > 1 and record.attempts[-2].outcome in ENDED
+    return is_input and follows_end and not _has_stored_work(record)
 
 
 def _for_worker(task: Task, delivery: Delivery, message: StoredMessage) -> StoredMessage:
     """Add the task id and the number of the attempt to the message that a worker gets."""
-    head = task.head
-    if head.rerun_id == delivery.msg_id and head.needs_snapshot:
+    record = task.record
+    if record.rerun_id == delivery.msg_id and record.needs_snapshot:
         message = as_continued(message)
-    elif head.attempt > 1 and is_sealed(message.header) and _is_restarted(head, delivery.msg_id):
+    elif (
+        record.attempt > 1 and is_sealed(message.header) and _is_restarted(record, delivery.msg_id)
+    ):
         # Otherwise a redriven task of an unknown sender would wait for a key for ever.
         message = message._replace(header=with_lines(message.header, b"mq9-restarted: true\r\n"))
     # Unpacking and rebuilding the tuple is faster than `_replace`.
     create_ms, expires_ms, header, key, tags, reply, payload = message
     return StoredMessage(
-        create_ms, expires_ms, with_task(header, task.id, head.attempt), key, tags, reply, payload
+        create_ms, expires_ms, with_task(header, task.id, record.attempt), key, tags, reply, payload
     )
 
 
@@ -1240,13 +1252,13 @@ def _is_due(time_ms: int, now_ms: int) -> bool:
     return 0 < time_ms <= now_ms
 
 
-def _is_progress(head: TaskHead, update: TaskUpdate) -> bool:
+def _is_progress(record: TaskRecord, update: TaskUpdate) -> bool:
     """Whether the update stores finished work, which resets the count of deliveries.
 
     A worker without a journal format can store the same work in each attempt. Its steps do not
     count, or it would retry for ever.
     """
-    has_journal = bool(head.attempts and head.attempts[-1].journal)
+    has_journal = bool(record.attempts and record.attempts[-1].journal)
     return has_journal and any(step.is_progress for step in update.steps or ())
 
 
@@ -1263,4 +1275,4 @@ def _skip(mailbox: Mailbox, group: Group, delivery: Delivery) -> None:
 
 
 def _ended(task: Task) -> Mq9Error:
-    return error("TASK_ENDED", task=task.id.decode(), state=task.head.state)
+    return error("TASK_ENDED", task=task.id.decode(), state=task.record.state)

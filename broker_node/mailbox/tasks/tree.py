@@ -13,7 +13,7 @@ import msgspec
 
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.questions import Ask
-from broker_node.mailbox.tasks.task_store import OWN_NODE, TaskHead, TaskStore, latest_row
+from broker_node.mailbox.tasks.task_store import OWN_NODE, TaskRecord, TaskStore, latest_row
 from broker_node.mailbox.tasks.wait_terms import PAUSED
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TaskRow, task_key
@@ -46,11 +46,11 @@ class Node(msgspec.Struct, array_like=True):
     ask: Ask | None = None
     times: list[tuple[TaskState, int]] = []  # The ancestor adds this field and the next two.
     position: int = 0  # How many nodes the ancestor had when this one was added.
-    # The `TaskHead.rerun_id` that the parent had when it last submitted the task.
+    # The `TaskRecord.rerun_id` that the parent had when it last submitted the task.
     parent_rerun_id: int = 0
     wait: str = ""  # The code of the task's wait; empty if it has none.
     usage: Usage | None = None  # The model usage of the task's own steps.
-    question_id: int = 0  # See `TaskHead.question_id`.
+    question_id: int = 0  # See `TaskRecord.question_id`.
     first_address: bytes = b""  # Where the parent has submitted the task, if it has moved since.
     # For a descendant of a subtask in another cluster: the address and the id of that subtask.
     # Such a node has no `task`, and gets no notes from here.
@@ -104,29 +104,29 @@ def node_name(node: int) -> str:
     return "" if node == OWN_NODE else f"{node:016x}"
 
 
-def node_of(mailbox: Mailbox, task: bytes, head: TaskHead, event: bytes) -> Node:
+def node_of(mailbox: Mailbox, task: bytes, record: TaskRecord, event: bytes) -> Node:
     """Return the node for the current state of a task. `event` is the JSON of its last event."""
-    opening = head.opening
-    question = (event or b"null") if head.state in ASKING else b""
-    wait = head.wait.code if head.wait is not None and head.is_waiting else ""
+    opening = record.opening
+    question = (event or b"null") if record.state in ASKING else b""
+    wait = record.wait.code if record.wait is not None and record.is_waiting else ""
     return Node(
         id=opening.node,
         parent=opening.parent_node,
         key=opening.key,
         address=mailbox.address,
         task=task,
-        created_ms=head.created_ms,
-        updated_ms=head.updated_ms,
-        state=head.state,
-        generation=head.generation,
-        attempt=head.attempt,
+        created_ms=record.created_ms,
+        updated_ms=record.updated_ms,
+        state=record.state,
+        generation=record.generation,
+        attempt=record.attempt,
         agent=mailbox.definition.agent,
-        reason=head.reason,
+        reason=record.reason,
         question=question,
-        ask=head.ask,
-        wait=wait if head.pause is None else PAUSED,
-        question_id=head.question_id,
-        usage=head.log.usage if head.log is not None else None,
+        ask=record.ask,
+        wait=wait if record.pause is None else PAUSED,
+        question_id=record.question_id,
+        usage=record.log.usage if record.log is not None else None,
     )
 
 
@@ -144,20 +144,22 @@ def read_nodes(mailbox: Mailbox, task: bytes, after: int, limit: int) -> list[No
     return [_nodes.decode(verified_payload(key, row)) for key, row in rows]
 
 
-def own_node(mailbox: Mailbox, task: bytes, head: TaskHead) -> Node:
-    """Return the root of the tree of a durable head, with its open question."""
-    node = msgspec.structs.replace(node_of(mailbox, task, head, b""), id=OWN_NODE)
-    if head.state in ASKING or head.question_id:
-        asked_at = head.generation if head.keyed_question is None else head.keyed_question.last
+def own_node(mailbox: Mailbox, task: bytes, record: TaskRecord) -> Node:
+    """Return the root of the tree of a durable record, with its open question."""
+    node = msgspec.structs.replace(node_of(mailbox, task, record, b""), id=OWN_NODE)
+    if record.state in ASKING or record.question_id:
+        asked_at = (
+            record.generation if record.keyed_question is None else record.keyed_question.last
+        )
         if (event := TaskStore.read_event(mailbox, task, asked_at)) is not None:
             node.question, node.ask = event.event or b"null", event.ask
     return node
 
 
-def read_node(mailbox: Mailbox, task: bytes, head: TaskHead, node: int) -> Node | None:
+def read_node(mailbox: Mailbox, task: bytes, record: TaskRecord, node: int) -> Node | None:
     """Return the node of the task itself, or of a durable descendant."""
     if node == OWN_NODE:
-        return own_node(mailbox, task, head)
+        return own_node(mailbox, task, record)
     return read_descendant(mailbox, task, node)
 
 
@@ -166,12 +168,12 @@ def read_descendant(mailbox: Mailbox, task: bytes, node: int) -> Node | None:
     return next((each for each in read_nodes(mailbox, task, node - 1, 1) if each.id == node), None)
 
 
-def open_questions(head: TaskHead) -> dict[int, int]:
+def open_questions(record: TaskRecord) -> dict[int, int]:
     """Return the numbers of the open questions of a tree by node, the oldest first."""
-    if head.family is None:
+    if record.family is None:
         # Only an earlier release has stored a question without a `Family`.
-        return {OWN_NODE: 1} if head.state in ASKING else {}
-    return {} if head.has_ended else head.family.asked
+        return {OWN_NODE: 1} if record.state in ASKING else {}
+    return {} if record.has_ended else record.family.asked
 
 
 def place_fields(node: Node) -> dict[str, object]:
@@ -189,13 +191,13 @@ def _is_sealed(question: bytes) -> bool:
     return _SEALED_START.match(question) is not None
 
 
-def _can_be_asked_again(head: TaskHead) -> bool:
+def _can_be_asked_again(record: TaskRecord) -> bool:
     """Whether the task's own question can stay open across runs, or has done so."""
-    question = head.keyed_question
-    return question is not None and (head.wait is not None or head.generation != question.first)
+    question = record.keyed_question
+    return question is not None and (record.wait is not None or record.generation != question.first)
 
 
-def _question_id(node: Node, root: TaskHead | None) -> str:
+def _question_id(node: Node, root: TaskRecord | None) -> str:
     """Return `NODE.GENERATION`. The root omits its node, unless its question can be asked again.
 
     Clients send an answer with the node to TASK.ANSWER, and leave the decision to the broker.
@@ -208,8 +210,8 @@ def _question_id(node: Node, root: TaskHead | None) -> str:
     return f".{node.asked_at}" if is_short else f"{node.id:016x}.{node.asked_at}"
 
 
-def question_fields(node: Node, clock: Clock, root: TaskHead | None = None) -> dict[str, object]:
-    """Return the open question of a node, as clients get it. OWN_NODE needs its head, `root`."""
+def question_fields(node: Node, clock: Clock, root: TaskRecord | None = None) -> dict[str, object]:
+    """Return the open question of a node, as clients get it. OWN_NODE needs its record, `root`."""
     form = node.ask.fields(clock) if node.ask is not None else {}
     place = place_fields(node) | {
         "state": node.state if node.state in ASKING else TaskState.INPUT_REQUIRED

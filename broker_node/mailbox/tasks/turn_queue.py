@@ -66,7 +66,7 @@ class TurnQueues:
         """
         key = _key(mailbox, task, is_sealed=is_sealed)
         turns = _read(mailbox, key)
-        if task.id in turns.tasks or task.head.opening.ancestors or task.head.has_ended:
+        if task.id in turns.tasks or task.record.opening.ancestors or task.record.has_ended:
             return
         if len(turns.tasks) < OPEN_TURNS_MAX:
             turns.tasks.append(task.id)
@@ -81,7 +81,7 @@ class TurnQueues:
             return
         self.add(mailbox, task, is_sealed=is_sealed)
         is_first = _read(mailbox, _key(mailbox, task, is_sealed=is_sealed)).tasks[:1] == [task.id]
-        if is_first and not is_sealed and task.head.log is not None:
+        if is_first and not is_sealed and task.record.log is not None:
             self._wake(mailbox, [task.id])
 
     def enter(self, mailbox: Mailbox, task: Task, *, is_sealed: bool) -> bool:
@@ -91,7 +91,7 @@ class TurnQueues:
         """
         key = _key(mailbox, task, is_sealed=is_sealed)
         turns = _read(mailbox, key)
-        if task.head.opening.ancestors or turns.tasks[:1] == [task.id]:
+        if task.record.opening.ancestors or turns.tasks[:1] == [task.id]:
             return True
         if task.id not in turns.tasks:
             raise error("LIMIT_EXCEEDED", reason=f"{OPEN_TURNS_MAX} open turns of one conversation")
@@ -143,7 +143,7 @@ class TurnQueues:
 
     def _open_tasks(self, mailbox: Mailbox, task_ids: list[bytes]) -> Iterator[Task]:
         tasks = (self._store.find(mailbox, each) for each in task_ids)
-        return (task for task in tasks if task is not None and not task.head.has_ended)
+        return (task for task in tasks if task is not None and not task.record.has_ended)
 
 
 def _key(mailbox: Mailbox, task: Task, *, is_sealed: bool) -> bytes:
@@ -152,7 +152,7 @@ def _key(mailbox: Mailbox, task: Task, *, is_sealed: bool) -> bytes:
     The caller of a sealed task has not proved that it may read the session, so each user has a
     separate queue for sealed tasks.
     """
-    opening = task.head.opening
+    opening = task.record.opening
     user = opening.author.name if opening.author is not None else ""
     name = opening.session + b" " + user.encode() if is_sealed else opening.session
     digest = blake2b(name, digest_size=16).digest()

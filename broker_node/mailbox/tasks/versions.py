@@ -16,7 +16,7 @@ from broker_node.mailbox.reading.fetcher import Fetcher
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.parking import polls_of_worker
 from broker_node.mailbox.reading.reserved import WorkerRequirements
-from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskHead, TaskStore
+from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskRecord, TaskStore
 from broker_node.mailbox.tasks.wait_terms import Pause
 from mq9.common.config.limits import (
     DECLINED_TASK_WAIT_MS,
@@ -27,12 +27,12 @@ from mq9.common.config.limits import (
 from mq9.protocol.task_states import TaskState
 
 
-def terms_of(head: TaskHead) -> WorkerRequirements:
+def terms_of(record: TaskRecord) -> WorkerRequirements:
     """Return what a worker needs to run this task."""
     return (
         WorkerRequirements()
-        if head.log is None
-        else WorkerRequirements(head.log.journal, frozenset(head.log.refused))
+        if record.log is None
+        else WorkerRequirements(record.log.journal, frozenset(record.log.refused))
     )
 
 
@@ -59,26 +59,32 @@ class WorkerVersions:
         self._store = store
 
     def reserve_for_others(
-        self, mailbox: Mailbox, head: TaskHead, *, group: Group, delivery: Delivery, lease: Lease
+        self,
+        mailbox: Mailbox,
+        record: TaskRecord,
+        *,
+        group: Group,
+        delivery: Delivery,
+        lease: Lease,
     ) -> bool:
         """Withhold a message from this lease if another worker must or should get it.
 
         Returns whether the message is withheld.
         """
-        terms = terms_of(head)
+        terms = terms_of(record)
         if not terms.admit(lease.worker, lease.release, lease.owner):
             group.delay([delivery])
             group.reserve(delivery, terms)
             return True
 
         # The previous worker can spare a continued task a long replay, if it is ready for it.
-        log = head.log
-        if head.continued is None or log is None:
+        log = record.log
+        if record.continued is None or log is None:
             return False
         if log.count < STICKY_STEPS_MIN or not log.journal:
             return False
-        previous_worker = head.attempts[-1].worker
-        left_ms = head.updated_ms + STICKY_MS - self._clock.wall_ms()
+        previous_worker = record.attempts[-1].worker
+        left_ms = record.updated_ms + STICKY_MS - self._clock.wall_ms()
         if left_ms <= 0 or previous_worker in ("", lease.worker):
             return False
         requests = (poll.params for poll in polls_of_worker(mailbox, previous_worker))
@@ -89,7 +95,13 @@ class WorkerVersions:
         return True
 
     def reserve_declined(
-        self, mailbox: Mailbox, head: TaskHead, *, group: Group, delivery: Delivery, lease: Lease
+        self,
+        mailbox: Mailbox,
+        record: TaskRecord,
+        *,
+        group: Group,
+        delivery: Delivery,
+        lease: Lease,
     ) -> bool:
         """Withhold a task from a worker that could not open it, while another one may.
 
@@ -102,33 +114,39 @@ class WorkerVersions:
             return False
         # The broker looks twice, so that a moment without the other worker does not end the wait.
         self._fetcher.leases.delay(mailbox, group, [delivery], DECLINED_TASK_WAIT_MS / 2000)
-        group.reserve(delivery, terms_of(head)._replace(declined=decline.owners))
+        group.reserve(delivery, terms_of(record)._replace(declined=decline.owners))
         return True
 
     def pause(
-        self, mailbox: Mailbox, head: TaskHead, pause: Pause, *, group: Group, delivery: Delivery
+        self,
+        mailbox: Mailbox,
+        record: TaskRecord,
+        pause: Pause,
+        *,
+        group: Group,
+        delivery: Delivery,
     ) -> None:
         """Take the message of a task from its worker, and reserve it for other versions.
 
         The caller has an atomic block, and then stages the task with an event.
         """
-        log, attempt = head.ensure_log(), head.attempts[-1]
+        log, attempt = record.ensure_log(), record.attempts[-1]
         # A connected version is never forgotten: it would pause the task again and again.
         connected = {release.version for release in releases_of(mailbox, group)}
         older = [each for each in log.refused[:-PAUSED_VERSIONS_KEPT] if each in connected]
         log.refused = (*older, *log.refused[-PAUSED_VERSIONS_KEPT:], attempt.version)
-        head.begin_pause(pause, self._clock.wall_ms())
+        record.begin_pause(pause, self._clock.wall_ms())
         delivery.count -= 1  # A pause does not count toward a dead letter.
         self._fetcher.leases.store(mailbox, group, delivery)
         group.delay([delivery])
-        group.reserve(delivery, terms_of(head))
+        group.reserve(delivery, terms_of(record))
         self._fetcher.wake(mailbox)
 
     def resume(self, mailbox: Mailbox, task_id: bytes) -> bool:
         """Let all versions try a task again, in an atomic block. Returns whether it was paused."""
         self.load_groups(mailbox)
         task = self._store.find(mailbox, task_id)
-        if task is None or task.head.pause is None:
+        if task is None or task.record.pause is None:
             return False
         self.end_pause(mailbox, task, reason="")
         return True
@@ -140,9 +158,9 @@ class WorkerVersions:
 
     def end_pause(self, mailbox: Mailbox, task: Task, *, reason: str) -> None:
         """Stage a paused task as submitted, and offer it to all versions. Needs an atomic block."""
-        task.head.ensure_log().refused = ()
+        task.record.ensure_log().refused = ()
         self._store.stage(mailbox, task, TaskEvent(TaskState.SUBMITTED, reason=reason))
-        group = mailbox.groups.get(task.head.group or "")
+        group = mailbox.groups.get(task.record.group or "")
         if group is not None and group.is_reserved(task.current):
             group.unreserve([group.separate_by_id()[task.current]])
         self._fetcher.wake(mailbox)

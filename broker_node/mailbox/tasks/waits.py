@@ -1,10 +1,10 @@
 """Suspends tasks, and continues them when their waits are over.
 
-A task that waits has no current message and no worker: only its head, and its EXPIRY row.
+A task that waits has no current message and no worker: only its record, and its EXPIRY row.
 docs/design/replay.md#waits has the reasons.
 
     cause                                   what changes in the same commit
-    TASK.UPDATE with `wait`                 the head gets the wait, which may be over already
+    TASK.UPDATE with `wait`                 the record gets the wait, which may be over already
     its time comes, or one of its signals   the task continues
     a child that it waits for ends          the task continues, or briefly waits for the others
     it has waited for children for a while  a Probe to some: a removed mailbox sends no note
@@ -57,7 +57,7 @@ _NO_INPUT: Final = (
 
 def is_continuation(task: Task, message: StoredMessage) -> bool:
     """Whether the broker has stored this message to continue the task."""
-    return task.head.log is not None and not message.payload and b"\r\n" + _LINE in message.header
+    return task.record.log is not None and not message.payload and b"\r\n" + _LINE in message.header
 
 
 def as_continued(first: StoredMessage) -> StoredMessage:
@@ -83,7 +83,10 @@ class Waits:
 
     def check(self, mailbox: Mailbox, task: Task) -> None:
         """Raise INVALID_REQUEST if the task could not continue after a wait."""
-        if task.head.processed and self._inputs.find(mailbox, task, may_have_expired=True) is None:
+        if (
+            task.record.processed
+            and self._inputs.find(mailbox, task, may_have_expired=True) is None
+        ):
             raise error("INVALID_REQUEST", reason=_NO_INPUT)
 
     def begin(self, mailbox: Mailbox, task: Task, wait: Wait, signals_after: int) -> None:
@@ -92,15 +95,15 @@ class Waits:
         The wait may be over already: the worker has seen only the signals up to `signals_after`,
         and children can have ended during its run.
         """
-        head = task.head
-        log = head.ensure_log()
+        record = task.record
+        log = record.ensure_log()
         # A question without a key does not outlast a run. So no child may continue the task: the
         # next run would ask it as a new question.
-        if head.state in ASKING and head.keyed_question is None:
+        if record.state in ASKING and record.keyed_question is None:
             wait.children = []
         if wait.children:
             wait.probe_ms = wait.began_ms + CHILD_PROBE_S_MIN * 1000
-        head.suspend(wait)
+        record.suspend(wait)
         self._mailboxes.counters.task_waits += 1
         self._store.save_output(mailbox, task)
 
@@ -116,7 +119,7 @@ class Waits:
 
     def on_signal(self, mailbox: Mailbox, task: Task, name: str) -> None:
         """Continue a task if it waits for the signal that has just been staged."""
-        if task.head.wait is not None and name in task.head.wait.signals:
+        if task.record.wait is not None and name in task.record.wait.signals:
             self._continue(mailbox, task)
 
     def on_node(self, mailbox: Mailbox, task: Task, node: Node) -> None:
@@ -125,7 +128,7 @@ class Waits:
         After an earlier completion, the other children get a short time, so that one run can take
         several results.
         """
-        wait = task.head.wait
+        wait = task.record.wait
         if wait is None or node.state not in ENDED or node.id not in wait.children:
             return
         wait.children.remove(node.id)
@@ -138,7 +141,7 @@ class Waits:
 
     def is_due(self, task: Task) -> bool:
         """Whether `on_due` has work. If the deadline of a question was earlier, it comes first."""
-        wait, ask = task.head.wait, task.head.ask
+        wait, ask = task.record.wait, task.record.ask
         until_ms = self._clock.wall_ms()
         if ask is not None and ask.deadline_ms:
             until_ms = min(until_ms, ask.deadline_ms)
@@ -146,7 +149,7 @@ class Waits:
 
     def on_due(self, mailbox: Mailbox, task: Task) -> int:
         """Continue the task, or probe its next children. Returns the work in rows."""
-        wait, now_ms = task.head.wait, self._clock.wall_ms()
+        wait, now_ms = task.record.wait, self._clock.wall_ms()
         assert wait is not None
         if 0 < wait.ends_ms <= now_ms:
             self._continue(mailbox, task)
@@ -166,7 +169,7 @@ class Waits:
 
         A full mailbox accepts the message too, because the task has no other way to end.
         """
-        head = task.head
+        record = task.record
         of_queue = {
             name: value
             for name, value in self._inputs.options_of(mailbox, task).items()
@@ -177,7 +180,7 @@ class Waits:
             BROKER, mailbox, mailbox.address, with_task(header, task.id), b"", b"", options=options
         )
         self._writer.accept(mailbox, admit(self._mailboxes, offer))
-        head.continue_with(options.tier, mailbox.last_id)
+        record.continue_with(options.tier, mailbox.last_id)
         self._store.put_first(mailbox, task)
         self._store.stage(mailbox, task, TaskEvent(TaskState.SUBMITTED))
 
@@ -186,7 +189,7 @@ class Waits:
         first = self._inputs.find(mailbox, task)
         if first is not None:
             return as_continued(first.message)
-        is_late = 0 < task.head.deadline_ms <= self._clock.wall_ms()
+        is_late = 0 < task.record.deadline_ms <= self._clock.wall_ms()
         reason = "the deadline has passed" if is_late else _NO_INPUT
         self._store.change(mailbox, task, TaskEvent(TaskState.FAILED, reason=reason))
         return None

@@ -34,7 +34,7 @@ from broker_node.storage.layout import (
     message_key,
     unpack_compaction_value,
 )
-from broker_node.storage.records import MessageHead, unpack_message, verified_payload
+from broker_node.storage.records import MessageMetadata, unpack_message, verified_payload
 from mq9.errors import Mq9Error, error
 from mq9.protocol.headers import task_in
 
@@ -143,7 +143,7 @@ class MessageDeleter:
             mailbox.backend.mark_dirty(mailbox)
 
     def stage_rows(
-        self, mailbox: Mailbox, rows: Iterable[tuple[Row, MessageHead]], *, has_expiry: bool
+        self, mailbox: Mailbox, rows: Iterable[tuple[Row, MessageMetadata]], *, has_expiry: bool
     ) -> int:
         """Like `stage` for many stored messages. Returns how many are removed.
 
@@ -154,11 +154,15 @@ class MessageDeleter:
         staged, counts = mailbox.staged.deletions, mailbox.counts
         bulk_keys: dict[bytes, None] = {}
         bulk_bytes = single_count = 0
-        for (key, row), head in rows:
+        for (key, row), metadata in rows:
             tier, msg_id = key[8], int.from_bytes(key[-8:])
             if msg_id in staged:
                 continue
-            if head.key_bytes or mailbox.archive is not None or (has_expiry and head.expires_ms):
+            if (
+                metadata.key_bytes
+                or mailbox.archive is not None
+                or (has_expiry and metadata.expires_ms)
+            ):
                 message = unpack_message(key, row)
                 expires_ms = message.expires_ms if has_expiry else 0
                 self.stage(mailbox, MessageRef(tier, msg_id, len(row), expires_ms, message.key))

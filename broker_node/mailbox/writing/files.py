@@ -11,15 +11,15 @@ owner's mailbox. An object exists while any link refers to it.
     a task with mq9-files     gets such a link for each file, wherever that file is
     the removal of an owner   ends its link (`release`)
 
-The *head* of the object counts one *hold* for each link. If the head is in another slot, the begin
-and the end of a hold travel there as transfers. The end of the last hold deletes the head, and the
-reclaimer then deletes the parts.
+The *header* of the object counts one *hold* for each link. If the header is in another slot, the
+begin and the end of a hold travel there as transfers. The end of the last hold deletes the header,
+and the reclaimer then deletes the parts.
 
 The count must not reach 0 while a link exists anywhere. Two rules ensure this:
 
 - A link sends the begin of its copies' holds before its own end.
 - The end of a hold can arrive from one slot before its begin arrives from another. So each hold has
-  a random number and a row with its own balance, and the head counts only positive balances. The
+  a random number and a row with its own balance, and the header counts only positive balances. The
   hold of the upload has the number 0.
 
 A method that stages a change needs an atomic block around it and the change of the owner.
@@ -40,14 +40,14 @@ from broker_node.mailbox.writing.unused import count_unused
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import SEQUENCE_BITS, ExpiryKind, pack_u64
 from broker_node.storage.object_rows import (
-    ObjectHead,
+    ObjectHeader,
     ObjectLink,
     ObjectRow,
     UploadLink,
-    decode_head,
+    decode_header,
     decode_link,
     decode_upload,
-    head_key,
+    header_key,
     hold_key,
     link_key,
     link_range,
@@ -95,21 +95,21 @@ class LargeObjects:
     # --- Parts ------------------------------------------------------------------------------------
 
     @staticmethod
-    def head(backend: StorageBackend, address: bytes, digest: bytes) -> ObjectHead | None:
-        """Return the latest head of an object, or None if it is missing or in another shard."""
+    def header(backend: StorageBackend, address: bytes, digest: bytes) -> ObjectHeader | None:
+        """Return the latest header of an object, or None if it is missing or in another shard."""
         if not backend.has_address(address):
             return None
-        payload = _read(backend, head_key(backend.slot_of(address), digest))
-        return None if payload is None else decode_head(payload)
+        payload = _read(backend, header_key(backend.slot_of(address), digest))
+        return None if payload is None else decode_header(payload)
 
-    def _intact_head(
+    def _intact_header(
         self, backend: StorageBackend, address: bytes, digest: bytes
-    ) -> ObjectHead | None:
-        """Like `head`, for use in the middle of a change, which must not fail."""
+    ) -> ObjectHeader | None:
+        """Like `header`, for use in the middle of a change, which must not fail."""
         if not backend.has_address(address):
             return None
-        payload = self._read_intact(backend, head_key(backend.slot_of(address), digest))
-        return None if payload is None else decode_head(payload)
+        payload = self._read_intact(backend, header_key(backend.slot_of(address), digest))
+        return None if payload is None else decode_header(payload)
 
     def _read_intact(self, backend: StorageBackend, key: bytes) -> bytes | None:
         """Read a row, and treat a corrupt one as missing, so that its owner can still be removed.
@@ -123,9 +123,9 @@ class LargeObjects:
             return None
 
     @staticmethod
-    def read_part(backend: StorageBackend, head: ObjectHead, part: int) -> bytes | None:
+    def read_part(backend: StorageBackend, header: ObjectHeader, part: int) -> bytes | None:
         """Return the bytes of a part, or None if it is missing."""
-        return _read(backend, part_key(head.mailbox, head.number, part))
+        return _read(backend, part_key(header.mailbox, header.number, part))
 
     def put(
         self, mailbox: Mailbox, digest: bytes, part: int, data: bytes, account: str | None
@@ -135,17 +135,17 @@ class LargeObjects:
         The whole upload counts for the account of its latest part.
         """
         backend = mailbox.backend
-        head = self.head(backend, mailbox.address, digest)
-        if head is None:
-            head = ObjectHead(mailbox.address, mailbox.id, secrets.randbits(63), holds=1)
+        header = self.header(backend, mailbox.address, digest)
+        if header is None:
+            header = ObjectHeader(mailbox.address, mailbox.id, secrets.randbits(63), holds=1)
             _write(backend, hold_key(mailbox.slot, digest, 0), _encode(1))
-        head.size += len(data)
-        head.parts += 1
-        head.end = max(head.end, part + 1)
-        link = UploadLink(head.address, digest, head.size, head.parts, account=account)
+        header.size += len(data)
+        header.parts += 1
+        header.end = max(header.end, part + 1)
+        link = UploadLink(header.address, digest, header.size, header.parts, account=account)
         self._set_link(mailbox, _upload_key(mailbox, digest), link)
-        _write(backend, part_key(head.mailbox, head.number, part), data)
-        _set_head(backend, digest, head, self._clock.wall_ms() + OBJECT_UNUSED_S * 1000)
+        _write(backend, part_key(header.mailbox, header.number, part), data)
+        _set_header(backend, digest, header, self._clock.wall_ms() + OBJECT_UNUSED_S * 1000)
 
     def beginning(self, backend: StorageBackend, link: ObjectLink) -> bytes:
         """Return the first bytes of an object, for the content policy to search.
@@ -153,12 +153,12 @@ class LargeObjects:
         The result is either the whole object, or one byte longer than the policy's limit. That
         length tells the policy that it has not seen everything, so a shorter result is padded.
         """
-        head = self.head(backend, link.address, link.digest)  # None: it is in another shard
+        header = self.header(backend, link.address, link.digest)  # None: it is in another shard
         found = bytearray()
         for part in range(min(link.parts, _SEARCHED_PARTS_MAX)):
-            if head is None or len(found) > POLICY_SEARCH_BYTES_MAX:
+            if header is None or len(found) > POLICY_SEARCH_BYTES_MAX:
                 break
-            found += self.read_part(backend, head, part) or b""
+            found += self.read_part(backend, header, part) or b""
         length = POLICY_SEARCH_BYTES_MAX + 1
         is_whole = len(found) == link.size
         return bytes(found[:length] if is_whole else found[:length].ljust(length))
@@ -168,10 +168,10 @@ class LargeObjects:
 
         The caller limits the size.
         """
-        head = self.head(backend, link.address, link.digest)
+        header = self.header(backend, link.address, link.digest)
         content = b""
-        if head is not None:
-            parts = [self.read_part(backend, head, part) or b"" for part in range(link.parts)]
+        if header is not None:
+            parts = [self.read_part(backend, header, part) or b"" for part in range(link.parts)]
             content = b"".join(parts)
         if len(content) != link.size:
             raise error("DATA_DAMAGED", reason="a part of an object is missing")
@@ -181,9 +181,9 @@ class LargeObjects:
 
     def find_upload(self, mailbox: Mailbox, digest: bytes, parts: int) -> ObjectLink:
         """Return the link of a complete upload that has no other owner. Raises OBJECT_NOT_FOUND."""
-        head = self.head(mailbox.backend, mailbox.address, digest)
+        header = self.header(mailbox.backend, mailbox.address, digest)
         link = self.link(mailbox, _upload_key(mailbox, digest))
-        if head is None or mailbox.is_removed:
+        if header is None or mailbox.is_removed:
             raise error(
                 "OBJECT_NOT_FOUND",
                 reason="put its parts into this mailbox first; unused parts stay for an hour",
@@ -193,10 +193,10 @@ class LargeObjects:
                 "OBJECT_NOT_FOUND",
                 reason="it belongs to another message or task; put the file again with a new id",
             )
-        if not _has_all_parts(head, parts):
+        if not _has_all_parts(header, parts):
             reason = (
-                f"mq9-object names {parts} parts, and the mailbox has {head.parts}, "
-                f"with numbers up to {head.end - 1}"
+                f"mq9-object names {parts} parts, and the mailbox has {header.parts}, "
+                f"with numbers up to {header.end - 1}"
             )
             raise error("OBJECT_NOT_FOUND", reason=reason)
         return link
@@ -207,9 +207,9 @@ class LargeObjects:
         Returns False if a message has the object or is on its way, or if another account has it.
         """
         key = _upload_key(mailbox, digest)
-        head = self._intact_head(mailbox.backend, mailbox.address, digest)
+        header = self._intact_header(mailbox.backend, mailbox.address, digest)
         link = self._upload(mailbox, key)
-        is_closed = head is not None and head.is_closed
+        is_closed = header is not None and header.is_closed
         if link is None or is_closed or account not in (None, link.account):
             return False
         self.release(mailbox, key)
@@ -226,23 +226,25 @@ class LargeObjects:
 
         Raises OBJECT_NOT_FOUND.
         """
-        head = self.head(backend, address, digest)
-        if head is None or not _has_all_parts(head, parts):
+        header = self.header(backend, address, digest)
+        if header is None or not _has_all_parts(header, parts):
             raise error(
                 "OBJECT_NOT_FOUND",
                 reason="a file in mq9-files was removed, or has another number of parts",
             )
-        link = ObjectLink(address, digest, head.size, parts)
+        link = ObjectLink(address, digest, header.size, parts)
         with backend.commit.atomic():
             self.close(backend, link)
         return link
 
     def close(self, backend: StorageBackend, link: ObjectLink) -> None:
         """Accept no more parts for an upload whose message is on its way, and renew its time."""
-        head = self.head(backend, link.address, link.digest)
-        if head is not None and not head.is_closed:
-            head.is_closed = True
-            _set_head(backend, link.digest, head, self._clock.wall_ms() + OBJECT_UNUSED_S * 1000)
+        header = self.header(backend, link.address, link.digest)
+        if header is not None and not header.is_closed:
+            header.is_closed = True
+            _set_header(
+                backend, link.digest, header, self._clock.wall_ms() + OBJECT_UNUSED_S * 1000
+            )
 
     def attach(self, mailbox: Mailbox, key: bytes, link: ObjectLink) -> None:
         """Give an object to the owner with this key. `link` is the upload's, or one from `hold`."""
@@ -255,11 +257,11 @@ class LargeObjects:
 
         # The upload may have got more parts while the message waited, so its link is the newer one.
         self._set_link(mailbox, key, replace(upload, hold=link.hold))
-        head = self._intact_head(mailbox.backend, link.address, link.digest)
-        if head is None:
+        header = self._intact_header(mailbox.backend, link.address, link.digest)
+        if header is None:
             return
-        head.is_closed = True
-        _set_head(mailbox.backend, link.digest, head, due_ms=0)
+        header.is_closed = True
+        _set_header(mailbox.backend, link.digest, header, due_ms=0)
         if link.hold:  # The owner has a hold of its own, so that of the upload ends.
             self.release(mailbox, upload_key)
         else:  # The owner takes over the hold of the upload.
@@ -358,34 +360,34 @@ class LargeObjects:
     def on_hold(self, backend: StorageBackend, link: ObjectLink, change: int) -> None:
         """Apply HOLD_BEGINS or HOLD_ENDS to an object of this partition."""
         key = hold_key(backend.slot_of(link.address), link.digest, link.hold)
-        head = self._intact_head(backend, link.address, link.digest)
+        header = self._intact_header(backend, link.address, link.digest)
         row = self._read_intact(backend, key)
-        if head is None:
+        if header is None:
             return
         # The balance is negative while the end of a hold has overtaken its begin.
         old_balance = 0 if row is None else msgspec.msgpack.decode(row, type=int)
         new_balance = old_balance + change
         _write(backend, key, _encode(new_balance) if new_balance else None)
-        head.holds += int(new_balance > 0) - int(old_balance > 0)
+        header.holds += int(new_balance > 0) - int(old_balance > 0)
         # The due time belongs to the upload, and ends with the hold of the upload.
-        _set_head(backend, link.digest, head, due_ms=head.due_ms if link.hold else 0)
+        _set_header(backend, link.digest, header, due_ms=header.due_ms if link.hold else 0)
 
     # --- For the reclaimer ------------------------------------------------------------------------
 
     def on_upload_due(self, mailbox: Mailbox, digest: bytes) -> None:
         """Release an upload whose EXPIRY row is due, unless a staged part has renewed its time."""
-        head = self.head(mailbox.backend, mailbox.address, digest)
+        header = self.header(mailbox.backend, mailbox.address, digest)
         now_ms, key = self._clock.wall_ms(), _upload_key(mailbox, digest)
-        if head is None or not 0 < head.due_ms <= now_ms:
+        if header is None or not 0 < header.due_ms <= now_ms:
             return
         upload = self._upload(mailbox, key)
         if upload is not None and upload.account and self.is_interrupted(upload.account):
-            _set_head(mailbox.backend, digest, head, now_ms + OBJECT_UNUSED_S * 1000)
+            _set_header(mailbox.backend, digest, header, now_ms + OBJECT_UNUSED_S * 1000)
         else:
             self.release(mailbox, key)
 
     def delete_parts(self, backend: StorageBackend, start: bytes) -> int:
-        """Delete the next parts of an object without a head, from this key on.
+        """Delete the next parts of an object without a header, from this key on.
 
         Returns the work, in rows of the usual size.
         """
@@ -414,27 +416,27 @@ def _upload_key(mailbox: Mailbox, digest: bytes) -> bytes:
     return link_key(mailbox.id, ObjectRow.UPLOAD, digest)
 
 
-def _has_all_parts(head: ObjectHead, parts: int) -> bool:
+def _has_all_parts(header: ObjectHeader, parts: int) -> bool:
     """Return whether an object has exactly this many parts, without a gap in their numbers."""
-    return head.parts == head.end == parts
+    return header.parts == header.end == parts
 
 
-def _set_head(backend: StorageBackend, digest: bytes, head: ObjectHead, due_ms: int) -> None:
-    """Stage the head, or its removal if it has no holds. Its upload ends at `due_ms`; 0: never."""
-    if due_ms != head.due_ms:
-        upload = pack_u64(head.mailbox) + digest
-        if head.due_ms:
-            backend.delete_expiry(head.due_ms, ExpiryKind.UPLOAD, upload)
+def _set_header(backend: StorageBackend, digest: bytes, header: ObjectHeader, due_ms: int) -> None:
+    """Stage the header, or its removal without holds. Its upload ends at `due_ms`; 0: never."""
+    if due_ms != header.due_ms:
+        upload = pack_u64(header.mailbox) + digest
+        if header.due_ms:
+            backend.delete_expiry(header.due_ms, ExpiryKind.UPLOAD, upload)
         if due_ms:
             backend.put_expiry(due_ms, ExpiryKind.UPLOAD, upload)
-        head.due_ms = due_ms
+        header.due_ms = due_ms
 
-    key = head_key(backend.slot_of(head.address), digest)
-    if head.holds:
-        _write(backend, key, _encode(head))
+    key = header_key(backend.slot_of(header.address), digest)
+    if header.holds:
+        _write(backend, key, _encode(header))
     else:
         # This EXPIRY row is due at once, and makes the reclaimer call `delete_parts`.
-        backend.put_expiry(0, ExpiryKind.PARTS, part_key(head.mailbox, head.number, 0))
+        backend.put_expiry(0, ExpiryKind.PARTS, part_key(header.mailbox, header.number, 0))
         _write(backend, key, None)
 
 

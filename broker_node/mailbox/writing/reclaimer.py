@@ -46,7 +46,7 @@ from broker_node.storage.layout import (
     unpack_expiry_key,
     unpack_u64,
 )
-from broker_node.storage.records import MessageHead, unpack_head, verified_payload
+from broker_node.storage.records import MessageMetadata, unpack_metadata, verified_payload
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import RECLAIM_PER_TICK
 from mq9.errors import Mq9Error, StorageError
@@ -375,12 +375,12 @@ class Reclaimer:
             if mailbox.stream is not None:  # Otherwise the state of the stream is corrupt.
                 mailbox.stream.expire([unpack_u64(key[-8:]) for key in keys])
             return
-        rows: list[tuple[Row, MessageHead]] = []
+        rows: list[tuple[Row, MessageMetadata]] = []
         records = backend.store.get_many([(Table.MESSAGE, key) for key in keys])
         for key, row in zip(keys, records, strict=True):
             try:
                 if row is not None:
-                    rows.append(((key, row), unpack_head(key, row)))
+                    rows.append(((key, row), unpack_metadata(key, row)))
             except StorageError as failure:
                 self.mailboxes.report_corruption(mailbox, failure)
         self.deleter.stage_rows(mailbox, rows, has_expiry=False)

@@ -51,7 +51,7 @@ from broker_node.mailbox.writing.opened_tasks import remember_task
 from broker_node.mailbox.writing.unused import read_unused, unused_of
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import TIERS, mailbox_range, shard_range, tier_range, unpack_u64
-from broker_node.storage.records import MessageHead, unpack_head, unpack_message
+from broker_node.storage.records import MessageMetadata, unpack_message, unpack_metadata
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.features import COUNTED_USERS
 from mq9.common.config.limits import (
@@ -357,7 +357,7 @@ class Retention:
         if not rows:
             return False
         key, row = rows[0]
-        task, msg_id = task_in(unpack_head(key, row).header), int.from_bytes(key[-8:])
+        task, msg_id = task_in(unpack_metadata(key, row).header), int.from_bytes(key[-8:])
         return bool(task) and self._mailboxes.events.is_needed(mailbox, task, msg_id)
 
     # --- For the reclaimer ------------------------------------------------------------------------
@@ -532,10 +532,10 @@ class Retention:
         """Remove those acknowledged messages of one tier that nothing needs. Returns how many."""
         plain_count = self._remove_plain(mailbox, rows)
         others = list(self._removable(mailbox, rows[plain_count:]))
-        for (key, _), head in others:
-            if head.header.startswith(TASK_START):
+        for (key, _), metadata in others:
+            if metadata.header.startswith(TASK_START):
                 msg_id = int.from_bytes(key[-8:])
-                remember_task(self._mailboxes, mailbox, msg_id, head.header, head.create_ms)
+                remember_task(self._mailboxes, mailbox, msg_id, metadata.header, metadata.create_ms)
         return plain_count + self._deleter.stage_rows(mailbox, others, has_expiry=True)
 
     @staticmethod
@@ -588,24 +588,24 @@ class Retention:
 
     def _removable(
         self, mailbox: Mailbox, rows: Iterable[Row]
-    ) -> Iterator[tuple[Row, MessageHead]]:
+    ) -> Iterator[tuple[Row, MessageMetadata]]:
         """Yield those acknowledged messages that no key, archive or task needs."""
         keeps_keys = mailbox.definition.retention != UNTIL_ACKED
         for row in rows:
             try:
-                head = unpack_head(*row)
+                metadata = unpack_metadata(*row)
             except StorageError as failure:
                 self._mailboxes.report_corruption(mailbox, failure)
                 continue
-            if head.key_bytes and keeps_keys:
+            if metadata.key_bytes and keeps_keys:
                 continue
-            if mailbox.definition.has_archived and is_for_archive(head.header):
+            if mailbox.definition.has_archived and is_for_archive(metadata.header):
                 continue
-            if head.header.startswith(TASK_START):
+            if metadata.header.startswith(TASK_START):
                 msg_id = int.from_bytes(row[0][-8:])
-                if self._mailboxes.events.is_needed(mailbox, task_in(head.header), msg_id):
+                if self._mailboxes.events.is_needed(mailbox, task_in(metadata.header), msg_id):
                     continue
-            yield row, head
+            yield row, metadata
 
 
 def _sum_of_floors(group: Group) -> int:

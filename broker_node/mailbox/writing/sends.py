@@ -171,14 +171,14 @@ class AtomicSends:
         if holder is None:
             return False
         task = self._tasks.store.find(mailbox, holder.task)
-        generation = task.head.generation if task is not None else 0
+        generation = task.record.generation if task is not None else 0
         fields = {
             **delay_fields(holder.first_id),
             "duplicate": True,
             "task": holder.task.decode(),
             "generation": generation,
         }
-        if task is not None and task.head.quarantine:
+        if task is not None and task.record.quarantine:
             fields["quarantined"] = True
         self._mailboxes.counters.duplicates += 1
         mailbox.backend.commit.then(self._with_audit(done), fields)
@@ -378,12 +378,12 @@ class AtomicSends:
             identity = identity_of(send.mailbox, options.idempotency_id)
             known_id = b"" if identity is None else identity.task
         task_id = known_id or self._task_of(send.mailbox, options.tier, msg_id)
-        head = self._tasks.store.read_head(send.mailbox, task_id) if task_id else None
+        record = self._tasks.store.read_record(send.mailbox, task_id) if task_id else None
 
         fields["duplicate"] = True
-        if head is not None:
-            fields.update(task=task_id.decode(), generation=head.generation)
-            if head.quarantine:
+        if record is not None:
+            fields.update(task=task_id.decode(), generation=record.generation)
+            if record.quarantine:
                 fields["quarantined"] = True
         elif is_new and task_id:
             # The task is evicted or deleted, but the repeated SEND must still get the same id.
@@ -431,7 +431,7 @@ class AtomicSends:
             self._transfers.stage(mailbox, self._transfers.hold(mailbox, copy))
         if task is not None:
             # A later message of a task also goes to the session of its first message.
-            opening = task.head.opening
+            opening = task.record.opening
             has_other_session = opening.session not in (b"", session)
             if has_other_session and self._tasks.sessions.may_copy(mailbox, task):
                 offer = copy_for_session(TASK_SESSION, mailbox, message, opening.session, lines)

@@ -52,7 +52,7 @@ from broker_node.protocols.amqp.wire.codec import (
     close_frame,
     method_frame,
 )
-from broker_node.protocols.amqp.wire.properties import HEAD_BYTES, read_table
+from broker_node.protocols.amqp.wire.properties import VALUE_HEADER_BYTES, read_table
 from mq9 import __version__
 from mq9.access.identities import API_KEY_PREFIX
 from mq9.access.principal import Identity
@@ -382,7 +382,7 @@ class AmqpConnection(BaseSession[Input]):
             return ConnectOptions()
         if mechanism == "AMQPLAIN":
             table = read_table(data)
-            parts = [table.get(name, b"")[HEAD_BYTES:] for name in (b"LOGIN", b"PASSWORD")]
+            parts = [table.get(name, b"")[VALUE_HEADER_BYTES:] for name in (b"LOGIN", b"PASSWORD")]
         elif mechanism == "PLAIN":
             # The fields are an identity to act as, the user and the password. Some may be missing.
             parts = (data + b"\0\0").split(b"\0", 3)[1:3]

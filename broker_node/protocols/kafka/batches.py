@@ -1,8 +1,8 @@
 """Reads the record batch of a producer, without IO. Invalid input raises `Refusal`.
 
-A batch has a head of a fixed size, and then its records, which can be compressed together.
-`parse_batch` checks the head and decompresses, and `records_of` decodes the records one by one, so
-that its caller can pause. records.py writes the same format.
+A batch has a header of a fixed size, and then its records, which can be compressed together.
+`parse_batch` checks the header and decompresses, and `records_of` decodes the records one by one,
+so that its caller can pause. records.py writes the same format.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from mq9.common.config.limits import KAFKA_BATCH_RECORDS_MAX, KAFKA_RECORD_HEADE
 # Size, format version, checksum, attributes, id and epoch of the producer, first sequence, and
 # number of records.
 _HEADER: Final = struct.Struct(">8xi4xbIh20xqhii")
-HEAD_BYTES: Final = _HEADER.size
+HEADER_BYTES: Final = _HEADER.size
 _SIZE_END: Final = 12  # The size counts the bytes after its own field,
 _CHECKSUM_END: Final = 21  # and the checksum covers the bytes after its own field.
 _COMPRESSION: Final = 0x07  # this and the next one: bits of the attributes
@@ -57,9 +57,9 @@ class Batch(NamedTuple):
         return self.producer >= 0
 
 
-def head_of(data: bytes) -> Batch | None:
+def header_of(data: bytes) -> Batch | None:
     """Return a batch without its content, which may be invalid; None unless it is idempotent."""
-    if len(data) < HEAD_BYTES:
+    if len(data) < HEADER_BYTES:
         return None
     _, version, _, _, producer, epoch, sequence, length = _HEADER.unpack_from(data)
     if version != FORMAT_VERSION or length < 1:
@@ -80,11 +80,11 @@ def parse_batch(data: bytes, bytes_max: int) -> Batch:
     """Parse a record batch. `bytes_max` limits the output of the decompression."""
     if len(data) < _HEADER.size:
         raise invalid("the batch is incomplete")
-    head = _HEADER.unpack_from(data)
-    size, version, checksum, attributes, producer, epoch, sequence, length = head
+    header = _HEADER.unpack_from(data)
+    size, version, checksum, attributes, producer, epoch, sequence, length = header
     stated_bytes = _SIZE_END + size
-    has_only_head = len(data) == HEAD_BYTES and stated_bytes > HEAD_BYTES
-    if version == FORMAT_VERSION and has_only_head:  # long_requests.py has skipped the records.
+    has_only_header = len(data) == HEADER_BYTES and stated_bytes > HEADER_BYTES
+    if version == FORMAT_VERSION and has_only_header:  # long_requests.py has skipped the records.
         raise Refusal(
             ErrorCode.MESSAGE_TOO_LARGE, f"the batches of a request may have {bytes_max} bytes"
         )
@@ -98,7 +98,7 @@ def parse_batch(data: bytes, bytes_max: int) -> Batch:
         raise Refusal(
             ErrorCode.MESSAGE_TOO_LARGE, f"more than {KAFKA_BATCH_RECORDS_MAX} records in a batch"
         )
-    content = data[HEAD_BYTES:]
+    content = data[HEADER_BYTES:]
     if compression := attributes & _COMPRESSION:
         content = _decompress(compression, content, bytes_max)
     return Batch(producer, epoch, sequence, length, content)

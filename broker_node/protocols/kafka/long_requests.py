@@ -2,7 +2,7 @@
 
 If the broker closed the connection, the client would only send the request again. So the broker
 follows the fields of `ProduceRequest` as they arrive, and builds a smaller request, in which each
-batch that does not fit has only its head. batches.py refuses such a batch with MESSAGE_TOO_LARGE.
+batch that does not fit has only its header. batches.py refuses such a batch with MESSAGE_TOO_LARGE.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from broker_node.protocols.kafka.batches import HEAD_BYTES
+from broker_node.protocols.kafka.batches import HEADER_BYTES
 from broker_node.protocols.kafka.codec import ProtocolError
 from broker_node.protocols.kafka.messages import PRODUCE
 from mq9.common.config.limits import KAFKA_REQUEST_BYTES_MAX
@@ -19,7 +19,7 @@ _SKIPPED_BYTES: Final = 256 * 1024  # in one step
 
 
 class LongRequest:
-    """Keeps the batches that fit into `bytes_max`, and of the others only their heads."""
+    """Keeps the batches that fit into `bytes_max`, and of the others only their headers."""
 
     def __init__(self, reader: asyncio.StreamReader, size_bytes: int, bytes_max: int) -> None:
         self._reader = reader
@@ -52,9 +52,9 @@ class LongRequest:
         return bytes(self._kept)
 
     async def _keep_batch(self) -> None:
-        """Keep a batch or only its head, after the size of what is kept."""
+        """Keep a batch or only its header, after the size of what is kept."""
         size = max(int.from_bytes(await self._take(4), signed=True), 0)
-        kept = size if size <= self._bytes_left else min(size, HEAD_BYTES)
+        kept = size if size <= self._bytes_left else min(size, HEADER_BYTES)
         self._bytes_left -= kept
         self._kept += kept.to_bytes(4)
         await self._keep(kept)

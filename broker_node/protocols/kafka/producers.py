@@ -37,7 +37,7 @@ from broker_node.protocols.kafka.batches import (
     NO_TRANSACTIONS,
     Batch,
     Refusal,
-    head_of,
+    header_of,
     invalid,
     is_slow_to_parse,
     parse_batch,
@@ -216,7 +216,7 @@ class _Append:
             await self._take_turn()
             return await self._store(data)
         except (Refusal, Mq9Error) as failure:
-            batch = head_of(data)
+            batch = header_of(data)
             if batch is not None and _is_given_up(failure, batch):
                 await self._pass_over(batch)
             raise

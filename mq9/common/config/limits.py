@@ -528,7 +528,7 @@ DRAIN_STEPS_S: Final = 30.0
 DRAIN_OTHER_STEP_S_MAX: Final = 10.0
 # A draining worker keeps this time for storing its last step, and for handing its task over.
 DRAIN_RESERVE_S: Final = 1.0
-# of steps that one snapshot replaces; the head of the task lists the ranges between them
+# of steps that one snapshot replaces; the record of the task lists the ranges between them
 FREED_RANGES_MAX: Final = 1000
 #: a person selects one of them
 QUESTION_CHOICES_MAX: Final = 100

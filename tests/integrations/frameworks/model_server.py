@@ -192,7 +192,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 # --- /chat/completions ------------------------------------------------------------------------------------------------
 
-_HEAD = {"created": 1_700_000_000, "model": "small-2026"}
+_COMMON = {"created": 1_700_000_000, "model": "small-2026"}
 _CHAT_USAGE = {
     "prompt_tokens": INPUT_TOKENS,
     "completion_tokens": OUTPUT_TOKENS,
@@ -225,7 +225,7 @@ def _completion(turn: Turn) -> dict[str, Any]:
         "finish_reason": "tool_calls" if turn.calls else "stop",
     }
     return {
-        **_HEAD,
+        **_COMMON,
         "id": secrets.token_hex(6),
         "object": "chat.completion",
         "choices": [choice],
@@ -234,20 +234,20 @@ def _completion(turn: Turn) -> dict[str, Any]:
 
 
 def _chunks(turn: Turn, *, has_usage: bool) -> Iterator[dict[str, Any]]:
-    head = {**_HEAD, "id": secrets.token_hex(6), "object": "chat.completion.chunk"}
+    common = {**_COMMON, "id": secrets.token_hex(6), "object": "chat.completion.chunk"}
     deltas = [{"role": "assistant", "content": word} for word in turn.words] + [
         {"tool_calls": [each]} for each in _chat_calls(turn)
     ]
     for delta in deltas:
-        yield {**head, "choices": [{"index": 0, "delta": delta, "finish_reason": None}]}
+        yield {**common, "choices": [{"index": 0, "delta": delta, "finish_reason": None}]}
     yield {
-        **head,
+        **common,
         "choices": [
             {"index": 0, "delta": {}, "finish_reason": "tool_calls" if turn.calls else "stop"}
         ],
     }
     if has_usage:
-        yield {**head, "choices": [], "usage": _CHAT_USAGE}
+        yield {**common, "choices": [], "usage": _CHAT_USAGE}
 
 
 # --- /responses -------------------------------------------------------------------------------------------------------
@@ -283,8 +283,8 @@ def _response(turn: Turn) -> dict[str, Any]:
     return {
         "id": f"resp_{secrets.token_hex(6)}",
         "object": "response",
-        "created_at": _HEAD["created"],
-        "model": _HEAD["model"],
+        "created_at": _COMMON["created"],
+        "model": _COMMON["model"],
         "status": "completed",
         "output": [message, *calls],
         "usage": usage,

@@ -75,9 +75,9 @@ class StagedTaskModel:
             broker.loop.turn()
             broker.store.is_full, broker.broker.partition.durable.is_writable = False, True
         for task in filter(None, (task_in(header) for _, header, _ in self.worker.received)):
-            head = TaskStore.read_head(self.mailbox, task)
-            assert head is not None
-            assert head.attempt
+            record = TaskStore.read_record(self.mailbox, task)
+            assert record is not None
+            assert record.attempt
 
     def work(self) -> None:
         while self.worker.outcomes:

@@ -47,7 +47,7 @@ def ask(client: InProcessClient) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    "event", ["none", "restart", "first message deleted", "head of an earlier release"]
+    "event", ["none", "restart", "first message deleted", "record of an earlier release"]
 )
 def test_each_answer_has_the_options_of_its_task(broker: InProcessBroker, event: str) -> None:
     client = broker.client()
@@ -58,11 +58,11 @@ def test_each_answer_has_the_options_of_its_task(broker: InProcessBroker, event:
         client = broker.client()
     elif event == "first message deleted":
         assert client.command(f"MSG.DELETE.box.{first['msg_id']}")["deleted"]
-    elif event == "head of an earlier release":
+    elif event == "record of an earlier release":
         partition = broker.broker.partition
         found = partition.tasks.store.find(partition.mailboxes.find(b"box", None), task.encode())
         assert found is not None
-        found.head.first = found.head.options = None
+        found.record.first = found.record.options = None
     for _ in range(3):
         send(client, b"yes", task=task)
         answer = ask(client)

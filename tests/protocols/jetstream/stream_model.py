@@ -157,7 +157,12 @@ class Run:
             assert stream.first_seq() == min(heard.messages, default=stream.last_seq + 1)
             assert self.first_seqs(after, wanted, 5) == later[:5]
             assert result_of(stream.count(wanted, after)) == len(later)
-            assert sorted(head.last for heads in stream.heads(wanted) for head in heads) == lasts
+            assert (
+                sorted(
+                    summary.last for summaries in stream.summaries(wanted) for summary in summaries
+                )
+                == lasts
+            )
             assert result_of(stream.last_match(wanted)) == max(seqs, default=0)
         except AssertionError as problem:
             self.problems.append(problem)

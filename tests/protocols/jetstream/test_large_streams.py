@@ -30,9 +30,9 @@ def test_a_search_skips_no_subject_that_matches(js: JsClient) -> None:
         (b"s.*.b", b"*.b.>", b"s.*.b.*", b"s.*.*.b-", b"*.b/.*.a", b"s.*", b"s.*.bb"), (1, 2, 7)
     ):
         found = [
-            head.subject.decode()
-            for heads in stream.heads(Filter([pattern]), rows)
-            for head in heads
+            summary.subject.decode()
+            for summaries in stream.summaries(Filter([pattern]), rows)
+            for summary in summaries
         ]
         assert found == [each for each in subjects if matches(pattern, each.encode())]
 
@@ -75,14 +75,14 @@ def test_removals_by_subject_take_exactly_their_messages(js: JsClient) -> None:
 
 
 @pytest.mark.parametrize(
-    ("seqs", "head"), [([1, 3], (4, 2)), ([4, 3, 9], (2, 2)), ([1, 2, 3, 4], (0, 0))]
+    ("seqs", "summary"), [([1, 3], (4, 2)), ([4, 3, 9], (2, 2)), ([1, 2, 3, 4], (0, 0))]
 )
 def test_a_removal_of_several_messages_leaves_the_right_last_one(
-    js: JsClient, seqs: list[int], head: tuple[int, int]
+    js: JsClient, seqs: list[int], summary: tuple[int, int]
 ) -> None:
     create(js, "S", **CONFIG)
     fill(js, "s.a", 4)
     stream = js.broker.broker.partition.parts[Streams].find("S")
     stream.remove(seqs)
     js.broker.loop.run()
-    assert (stream.head(b"s.a"), stream.messages) == (head, head[1])
+    assert (stream.summary(b"s.a"), stream.messages) == (summary, summary[1])

@@ -121,8 +121,8 @@ def test_a_subject_stays_visible_until_its_cut(js: JsClient) -> None:
     create(js, "S", **CONFIG)
     fill(js, "s.a", 750)
     stream, seen = js.broker.broker.partition.parts[Streams].find("S"), []
-    stream.remove([1], lambda _: seen.append(stream.head(b"s.a")))
-    assert (js.api("STREAM.PURGE.S")["purged"], seen, stream.head(b"s.a")) == (
+    stream.remove([1], lambda _: seen.append(stream.summary(b"s.a")))
+    assert (js.api("STREAM.PURGE.S")["purged"], seen, stream.summary(b"s.a")) == (
         749,
         [(750, 749)],
         (0, 0),

@@ -73,10 +73,10 @@ def batch_of(
 ) -> bytes:
     """`content` replaces the bytes of the records."""
     plain = encode_batch(records)
-    head = struct.pack(
+    header = struct.pack(
         ">hi16xqhii", attributes, len(records) - 1, producer, epoch, sequence, len(records)
     )
-    rest = head + (content or plain[61:])
+    rest = header + (content or plain[61:])
     return struct.pack(">8xi4xbI", len(rest) + 9, 2, crc32c(rest)) + rest
 
 

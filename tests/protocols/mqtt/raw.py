@@ -77,10 +77,10 @@ def written(packet: Incoming, version: int) -> bytes:
                 rest += of(will.properties) + write_text(will.topic) + write_binary(will.payload)
             rest += b"" if packet.user is None else write_text(packet.user)
             rest += b"" if packet.password is None else write_binary(packet.password)
-            head = (
+            variable_header = (
                 write_text("MQTT") + bytes((packet.version, flags)) + write_u16(packet.keep_alive_s)
             )
-            return framed(0x10, head + of(packet.properties) + rest)
+            return framed(0x10, variable_header + of(packet.properties) + rest)
         case Subscribe(filters=filters):
             ids = tuple({each.subscription_id for each in filters} - {0})
             rest = b"".join(

@@ -15,8 +15,8 @@ from urllib.parse import quote, unquote
 from broker_node.protocols.amqp.errors import AmqpError
 from broker_node.protocols.amqp.routing.model import Declared
 from broker_node.protocols.amqp.wire.properties import (
-    HEAD_BYTES,
     LENGTH_BYTES,
+    VALUE_HEADER_BYTES,
     Values,
     read_table,
     text_entry,
@@ -78,10 +78,10 @@ def _read_history(encoded: str) -> tuple[Values, list[str], list[Values]]:
     with suppress(ValueError, AmqpError):
         table = read_table(b64decode(encoded))
         copy_keys = texts_in(table.get(b"CC"))
-        rest = table.get(b"x-death", b"")[HEAD_BYTES:]
+        rest = table.get(b"x-death", b"")[VALUE_HEADER_BYTES:]
         while rest.startswith(b"F") and len(deaths) < _DEATHS_MAX:
-            end = HEAD_BYTES + int.from_bytes(rest[1:HEAD_BYTES])
-            deaths.append(read_table(rest[HEAD_BYTES:end]))
+            end = VALUE_HEADER_BYTES + int.from_bytes(rest[1:VALUE_HEADER_BYTES])
+            deaths.append(read_table(rest[VALUE_HEADER_BYTES:end]))
             rest = rest[end:]
     return table, copy_keys, deaths
 
@@ -107,7 +107,9 @@ def _with_latest(deaths: list[Values], new: Values) -> list[Values]:
 def _passed_queues(deaths: list[Values]) -> list[str]:
     """Return the queues that have dropped the message since a consumer last rejected it."""
     automatic = takewhile(lambda each: each.get(b"reason") != _REJECTED, deaths)
-    return [each.get(b"queue", b"")[HEAD_BYTES:].decode(errors="replace") for each in automatic]
+    return [
+        each.get(b"queue", b"")[VALUE_HEADER_BYTES:].decode(errors="replace") for each in automatic
+    ]
 
 
 def _header_lines(exchange: str, keys: list[str], table: Values) -> bytes:

@@ -22,10 +22,10 @@ from pamqp import decode, encode
 from broker_node.core import holds
 from broker_node.protocols.amqp.routing.model import Binding, Declared, Texts, refused
 from broker_node.protocols.amqp.wire.properties import (
-    HEAD_BYTES,
     LENGTH_BYTES,
     NUMBER_TYPES,
     TEXT_TYPES,
+    VALUE_HEADER_BYTES,
     read_table,
 )
 from mq9.common.base.shares import Shares
@@ -49,7 +49,7 @@ def texts_of_table(table: bytes) -> Texts:
 
 def _text_of(value: bytes) -> str:
     if value[0] in TEXT_TYPES:
-        return "S" + value[HEAD_BYTES:].decode("latin-1")
+        return "S" + value[VALUE_HEADER_BYTES:].decode("latin-1")
     if value[0] in NUMBER_TYPES:
         number: Any = decode.embedded_value(value)[1]
         return f"N{int(number) if float(number).is_integer() else number}"

@@ -24,12 +24,12 @@ from pamqp.decode import embedded_value
 from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.wire.codec import PublishTarget
 from broker_node.protocols.amqp.wire.properties import (
-    HEAD_BYTES,
     NAMES,
     NUMBER_TYPES,
     NUMBERS,
     SHORT_BYTES_MAX,
     TEXT_TYPES,
+    VALUE_HEADER_BYTES,
     Values,
     read_table,
     text_entry,
@@ -129,7 +129,7 @@ def _table_lines(table: bytes) -> list[bytes]:
 def _text_of(value: bytes) -> bytes | None:
     """Return an encoded value as the text of a header line, or None if no line can have it."""
     if value[0] in TEXT_TYPES:
-        text = value[HEAD_BYTES:]
+        text = value[VALUE_HEADER_BYTES:]
         if _has_control(text):
             return None
         is_utf8 = text.decode(errors="ignore").encode() == text

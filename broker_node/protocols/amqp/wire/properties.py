@@ -24,7 +24,8 @@ Values = dict[bytes, bytes]
 
 SHORT_BYTES_MAX: Final = 255  # of a short string, whose length is one byte
 LENGTH_BYTES: Final = 4  # of the length of a text, a table or an array
-HEAD_BYTES: Final = 1 + LENGTH_BYTES  # the type and the length, before the content of such a value
+# The type and the length, before the content of such a value.
+VALUE_HEADER_BYTES: Final = 1 + LENGTH_BYTES
 TEXT_TYPES: Final = b"Sx"
 NUMBER_TYPES: Final = b"bBsuIilLfd"
 _NESTED_TYPES: Final = b"AF"
@@ -120,7 +121,7 @@ def _entries(data: bytes, depth: int, *, is_array: bool) -> list[tuple[bytes, by
         if kind in _SIZES:
             end = start + 1 + _SIZES[kind]
         elif kind in _TYPES_WITH_LENGTH:
-            content_start = start + HEAD_BYTES
+            content_start = start + VALUE_HEADER_BYTES
             end = content_start + int.from_bytes(data[start + 1 : content_start])
             if kind in _NESTED_TYPES:
                 _entries(data[content_start:end], depth + 1, is_array=kind in b"A")
@@ -138,8 +139,12 @@ def texts_in(value: bytes | None) -> list[str]:
         return []
     if not value.startswith(b"A"):
         raise AmqpError(Code.PRECONDITION_FAILED, "the headers CC and BCC must be arrays of texts")
-    items = (each for _, each in _entries(value[HEAD_BYTES:], 0, is_array=True))
-    return [each[HEAD_BYTES:].decode(errors="replace") for each in items if each.startswith(b"S")]
+    items = (each for _, each in _entries(value[VALUE_HEADER_BYTES:], 0, is_array=True))
+    return [
+        each[VALUE_HEADER_BYTES:].decode(errors="replace")
+        for each in items
+        if each.startswith(b"S")
+    ]
 
 
 def write_table(entries: Mapping[bytes, bytes]) -> bytes:

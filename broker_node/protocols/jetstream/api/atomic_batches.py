@@ -243,7 +243,7 @@ def _check_capacity(stream: Stream, drafts: list[Draft]) -> None:
     for subject, count in Counter(draft.message.reply for draft in drafts).items():
         capacity = count
         if config.max_msgs_per_subject > 0:
-            _, total = writer.head(subject)
+            _, total = writer.summary(subject)
             capacity = max(config.max_msgs_per_subject - total, 0)
         added += min(count, capacity)  # The others replace messages of their subject.
         if count > capacity:

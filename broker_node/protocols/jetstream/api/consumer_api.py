@@ -132,7 +132,7 @@ def _info(consumer: Consumer) -> dict[str, Any]:
         if to and "push_bound" not in info:
             refusal = consumer.stream.host.outlet.streams.refusal(to)
         fields = {
-            "created_by": consumer.head.account,
+            "created_by": consumer.record.account,
             "stopped": next(iter(consumer.stopped.values()), refusal),
         }
         info |= {name: value for name, value in fields.items() if value}
@@ -294,7 +294,7 @@ def on_pause(request: Request, call: ParsedSubject) -> None:
     config = msgspec.structs.replace(
         consumer.config, pause_until=until if parse_time_ms(until) else ""
     )
-    consumers.update(consumer, config, consumer.head.author, done)
+    consumers.update(consumer, config, consumer.record.author, done)
     record(request, body)
 
 
@@ -402,7 +402,7 @@ def _list(
         consumer = consumers.get(name)
         if consumer is None:  # It was deleted between two steps.
             continue
-        size += len(consumer.head.config)
+        size += len(consumer.record.config)
         if page and size > _PAGE_BYTES:
             body["limit"] = len(page)
             return

@@ -31,7 +31,7 @@ from broker_node.protocols.jetstream.streams.retained_space import (
 )
 from broker_node.protocols.jetstream.streams.storing import check_capacity, store
 from broker_node.protocols.jetstream.streams.stream import Stream
-from broker_node.protocols.jetstream.streams.stream_reader import Head
+from broker_node.protocols.jetstream.streams.stream_reader import SubjectSummary
 from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.protocols.jetstream.streams.subjects import Filter
 from mq9.access.principal import NO_ACCOUNT
@@ -142,7 +142,7 @@ def _retain(request: Request, call: ParsedSubject) -> None:
         if stream is None:
             request.finish(None)
         else:
-            last = stream.writer.head(subject)[0]
+            last = stream.writer.summary(subject)[0]
             stream.remove([last] if last else [], request.finish)
         return
     stream = _stream(request)
@@ -177,26 +177,30 @@ def _read(request: Request, _: ParsedSubject) -> None:
 
 def _send_page(request: Request, stream: Stream, asked: Read) -> Scan:
     wanted = Filter(asked.patterns)
-    heads, position = _candidates(stream, wanted, asked.position)
+    summaries, position = _candidates(stream, wanted, asked.position)
     page = Page([], position)
     size = 0
-    for head in heads:
+    for summary in summaries:
         if size >= MQTT_RETAINED_PAGE_BYTES:
-            page.position = head.subject
+            page.position = summary.subject
             break
-        if wanted.matches(head.subject) and (message := stream.read(head.last)) is not None:
-            page.messages.append((head.subject, without_account(message.header), message.payload))
-            size += len(head.subject) + len(message.header) + len(message.payload)
+        if wanted.matches(summary.subject) and (message := stream.read(summary.last)) is not None:
+            page.messages.append(
+                (summary.subject, without_account(message.header), message.payload)
+            )
+            size += len(summary.subject) + len(message.header) + len(message.payload)
     request.respond(msgspec.msgpack.encode(page))
-    yield len(heads) + 1
+    yield len(summaries) + 1
 
 
-def _candidates(stream: Stream, wanted: Filter, position: bytes) -> tuple[list[Head], bytes | None]:
+def _candidates(
+    stream: Stream, wanted: Filter, position: bytes
+) -> tuple[list[SubjectSummary], bytes | None]:
     """The subjects that one step reads, and the position of the next step.
 
     It skips the branches in which nothing can match.
     """
-    found: list[Head] = []
+    found: list[SubjectSummary] = []
     for start in wanted.starts():
         if position >= start + _AFTER_ALL:  # Earlier pages have covered this branch.
             continue
@@ -204,12 +208,12 @@ def _candidates(stream: Stream, wanted: Filter, position: bytes) -> tuple[list[H
             return found, start
         is_whole_subject = start.endswith(b"\0")
         branch = Filter([start[:-1] if is_whole_subject else start + b">"])
-        heads, following = stream.heads_from(branch, position)
-        found += heads
+        summaries, following = stream.summaries_from(branch, position)
+        found += summaries
         if following is None:
             continue
-        if heads:
-            possible = min(_next_possible(each, heads[-1].subject) for each in wanted.patterns)
+        if summaries:
+            possible = min(_next_possible(each, summaries[-1].subject) for each in wanted.patterns)
             following = max(following, possible)
         return found, following
     return found, None

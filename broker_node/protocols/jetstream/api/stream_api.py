@@ -183,12 +183,12 @@ def _subjects(stream: Stream, asked: _Info) -> Generator[int, None, tuple[dict[s
     """A scan whose result is a page of subjects with their message counts, and how many match."""
     page: dict[str, int] = {}
     total = size = 0
-    for heads in stream.heads(filter_of(asked.subjects_filter)):
-        for head in heads[max(asked.offset - total, 0) :]:
+    for summaries in stream.summaries(filter_of(asked.subjects_filter)):
+        for summary in summaries[max(asked.offset - total, 0) :]:
             if len(page) < STREAM_INFO_ENTRIES_MAX and size < STREAM_INFO_BYTES_MAX:
-                page[head.subject.decode("utf-8", "replace")] = head.total
-                size += len(head.subject)
-        total += len(heads)
+                page[summary.subject.decode("utf-8", "replace")] = summary.total
+                size += len(summary.subject)
+        total += len(summaries)
         yield STREAM_STEP_ROWS
     return page, total
 

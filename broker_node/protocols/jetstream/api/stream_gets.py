@@ -217,7 +217,7 @@ def last_values(stream: Stream, subjects: list[bytes]) -> tuple[list[bytes], lis
     """
     if not stream.config.allow_direct or stream.mailbox.staged_ops:
         return [], []
-    seqs = list(takewhile(bool, [last for last, _ in stream.stored_heads(subjects)]))
+    seqs = list(takewhile(bool, [last for last, _ in stream.stored_summaries(subjects)]))
     messages = stream.read_many(seqs, _BURST_BYTES)
     shift_ms = stream.partition.clock.shift_ms
     form = _ONLY_PLACE % stream.name.encode().replace(b"%", b"%%")
@@ -333,14 +333,16 @@ def _send_last_ones(request: Request, stream: Stream, get: Get) -> Scan:
     if get.up_to_time is not None:
         until = _seq_at(stream, get.up_to_time) - 1
     seqs: list[int] = []
-    for heads in stream.heads(filter_of(*get.multi_last)):
-        for head in heads:
-            last = head.last if head.last <= until else stream.last_until(head.subject, until)
+    for summaries in stream.summaries(filter_of(*get.multi_last)):
+        for summary in summaries:
+            last = (
+                summary.last if summary.last <= until else stream.last_until(summary.subject, until)
+            )
             if last:
                 seqs.append(last)
         if len(seqs) > DIRECT_SUBJECTS_MAX:
             raise _status(413, "Too Many Results")
-        yield len(heads) + 1
+        yield len(summaries) + 1
     first = _first_seq(stream, get)
     seqs = sorted(seq for seq in seqs if seq >= first)
     batch = _Batch(request, stream, get, len(seqs))

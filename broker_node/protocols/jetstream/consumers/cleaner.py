@@ -35,7 +35,8 @@ class Cleaner:
     def __init__(self, owner: Consumers) -> None:
         self._owner = owner
         self._stream = owner.stream
-        self.removed_numbers: list[int] = []  # `Head.number` of removed consumers that have rows.
+        # `ConsumerRecord.number` of removed consumers that have rows.
+        self.removed_numbers: list[int] = []
         self.unneeded = Sequences()  # These messages may be removed if no consumer needs them.
         # A consumer may have delivered messages that its filter does not include any more. Then
         # even a few consumers are asked only about the messages of their present filters.

@@ -25,7 +25,7 @@ from broker_node.protocols.jetstream.consumers.consumer_config import (
     ConsumerConfig,
     parse_time_ms,
 )
-from broker_node.protocols.jetstream.consumers.consumer_store import Head
+from broker_node.protocols.jetstream.consumers.consumer_store import ConsumerRecord
 from broker_node.protocols.jetstream.consumers.delivery_bursts import deliver_burst
 from broker_node.protocols.jetstream.consumers.pull import PullSender
 from broker_node.protocols.jetstream.consumers.push import PushSender
@@ -82,7 +82,7 @@ class Consumer:
         self,
         owner: Consumers,
         config: ConsumerConfig,
-        head: Head,
+        record: ConsumerRecord,
         unacked: Unacked,
         *,
         is_loaded: bool = False,
@@ -92,7 +92,7 @@ class Consumer:
         self.stream = owner.stream
         self.name = config.name
         self.config = config
-        self.head = head
+        self.record = record
         self.unacked = unacked
         self.partition: Partition = self.stream.partition
         self.now_s = self.partition.clock.monotonic_s
@@ -138,13 +138,13 @@ class Consumer:
         self._timer_s = inf
         self.refill()
 
-    def configure(self, config: ConsumerConfig, head: Head) -> None:
+    def configure(self, config: ConsumerConfig, record: ConsumerRecord) -> None:
         """Use a configuration that the rules for updates permit."""
         old = self.config
         if isinstance(self.sender, PullSender) and config.priority_policy != old.priority_policy:
             self.sender.priorities.unpin("admin")
         self.config = config
-        self.head = head
+        self.record = record
         if config.pause_until != old.pause_until:
             self._pause_ms = parse_time_ms(config.pause_until)
             self._was_paused = False
@@ -193,7 +193,7 @@ class Consumer:
             self._timer.cancel()
         self.owner.unfilled.discard(self)
         self.owner.with_messages.pop(self, None)
-        self.owner.items.add(self.head.account, -self._items)
+        self.owner.items.add(self.record.account, -self._items)
         if successor is not None and isinstance(self.sender, PullSender):
             yield from self.sender.hand_over(successor)
         yield from self.sender.close(is_deleted=is_deleted)
@@ -229,8 +229,8 @@ class Consumer:
                 finish(self.stream, self._end_waiting(failure))
 
         scans = self.partition.mailboxes.scans
-        scan_owner = -1 - self.head.number  # It stands for the id of a connection.
-        scans.run(scan_owner, self._fill(backlog), on_failed, self.head.account)
+        scan_owner = -1 - self.record.number  # It stands for the id of a connection.
+        scans.run(scan_owner, self._fill(backlog), on_failed, self.record.account)
 
     def _fill(self, backlog: Sequences) -> Scan:
         steps = self._fill_steps()
@@ -248,7 +248,7 @@ class Consumer:
 
     def _fill_steps(self) -> Work:
         after = self.unacked.after
-        last = self.head.last_seq  # "Last" refers to the time when the consumer was created.
+        last = self.record.last_seq  # "Last" refers to the time when the consumer was created.
         policy = self.config.deliver_policy
         if policy in _LAST_POLICIES and after < last:
             yield from fill_last(
@@ -494,7 +494,7 @@ class Consumer:
         """Count the memory for the consumer's messages in the share of its account."""
         items = len(self.unacked) + self.backlog.blocks
         if items != self._items and not self.is_closed:
-            self.owner.items.add(self.head.account, items - self._items)
+            self.owner.items.add(self.record.account, items - self._items)
             self._items = items
 
     def pause_s(self) -> float:
@@ -510,7 +510,9 @@ class Consumer:
         unacked = self.unacked
         sender = self.sender
         items = self.owner.items
-        is_share_full = self._has_acks and not items.has_capacity(self.head.account, _STEP_MESSAGES)
+        is_share_full = self._has_acks and not items.has_capacity(
+            self.record.account, _STEP_MESSAGES
+        )
         if is_share_full:
             open_max = 1
         elif self.config.max_ack_pending > 0:
@@ -723,7 +725,7 @@ class Consumer:
             until_seq = 0
         changed = unacked.take_changes(until_seq)
         if self.has_rows:
-            store.stage_state(self.head.number, unacked, changed)
+            store.stage_state(self.record.number, unacked, changed)
         if is_due or unacked.saved == unacked.after:
             self._save_s = inf
         if unacked.saved < unacked.after:
@@ -754,7 +756,7 @@ class Consumer:
         info = {
             "stream_name": self.stream.name,
             "name": self.name,
-            "created": self._time(self.head.created_ms),
+            "created": self._time(self.record.created_ms),
             "config": self.config.shown(),
             "delivered": self._position(unacked.consumer_seq, unacked.after, self._delivered_ms),
             "ack_floor": self._position(*unacked.floor(), self._acked_ms),

@@ -3,11 +3,11 @@
 Each key begins with the id of the stream's mailbox, and the kind of the row:
 
     kind        rest of the key     value
-    HEAD        name                `Head`, with a random number
+    RECORD      name                `ConsumerRecord`, with a random number
     POSITION    number              position, consumer sequence, both parts of `Unacked.settled`
     DELIVERED   number, sequence    consumer sequence, deliveries, due_ms, sent_ms
 
-A consumer exists as long as its head does. Its other rows are deleted later, and a new consumer
+A consumer exists as long as its record does. Its other rows are deleted later, and a new consumer
 with the same name has another number. Rows have wall times, with 0 for an infinite time, whereas
 `Unacked` has monotonic times.
 """
@@ -37,12 +37,12 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 class _Kind(IntEnum):
     """The kind in a CONSUMER key. The numbers are on disk: append, never renumber."""
 
-    HEAD = 0
+    RECORD = 0
     POSITION = 1
     DELIVERED = 2
 
 
-class Head(msgspec.Struct, array_like=True, frozen=True):
+class ConsumerRecord(msgspec.Struct, array_like=True, frozen=True):
     """The definition of a consumer. Stored as a msgpack array: append fields with defaults."""
 
     number: int  # It identifies the consumer in the keys of its other rows.
@@ -64,25 +64,27 @@ class ConsumerStore:
 
     def names(self) -> list[str]:
         """Return the names of all stored consumers."""
-        start, stop = _KIND.pack(self._id, _Kind.HEAD), _KIND.pack(self._id, _Kind.POSITION)
+        start, stop = _KIND.pack(self._id, _Kind.RECORD), _KIND.pack(self._id, _Kind.POSITION)
         return [
             key[_KIND.size :].decode(errors="surrogateescape")
             for key in self._store.keys(Table.CONSUMER, start, stop, _ALL)
         ]
 
-    def head(self, name: str) -> Head | None:
-        key = self._head_key(name)
+    def record(self, name: str) -> ConsumerRecord | None:
+        key = self._record_key(name)
         row = self._store.get(Table.CONSUMER, key)
         return (
-            None if row is None else msgspec.msgpack.decode(verified_payload(key, row), type=Head)
+            None
+            if row is None
+            else msgspec.msgpack.decode(verified_payload(key, row), type=ConsumerRecord)
         )
 
-    def _head_key(self, name: str) -> bytes:
-        """Return the key of a consumer's `Head`.
+    def _record_key(self, name: str) -> bytes:
+        """Return the key of a `ConsumerRecord`.
 
         A corrupt key keeps its bytes, so that the checksum shows the corruption.
         """
-        return _KIND.pack(self._id, _Kind.HEAD) + name.encode(errors="surrogateescape")
+        return _KIND.pack(self._id, _Kind.RECORD) + name.encode(errors="surrogateescape")
 
     def numbers(self) -> list[int]:
         """Return the numbers of the consumers that have a position row.
@@ -135,16 +137,16 @@ class ConsumerStore:
         stop = _POSITION.pack(self._id, _Kind.DELIVERED, number + 1)
         return start, stop
 
-    def stage_head(self, name: str, head: Head | None) -> None:
+    def stage_record(self, name: str, record: ConsumerRecord | None) -> None:
         """Stage the definition of a consumer, or with None its removal.
 
         After the commit of a removal, `stage_cleanup` deletes the other rows.
         """
-        key = self._head_key(name)
-        if head is None:
+        key = self._record_key(name)
+        if record is None:
             self.commit.batch.delete(Table.CONSUMER, key)
         else:
-            self.commit.batch.put(Table.CONSUMER, key, with_checksum(key, _encode(head)))
+            self.commit.batch.put(Table.CONSUMER, key, with_checksum(key, _encode(record)))
 
     def stage_state(self, number: int, unacked: Unacked, changed: set[int]) -> None:
         """Stage the position, and the rows of the changed messages. Finished ones lose theirs."""

@@ -28,7 +28,7 @@ from broker_node.protocols.jetstream.consumers.consumer_config import (
     limit_rules,
     update_rules,
 )
-from broker_node.protocols.jetstream.consumers.consumer_store import ConsumerStore, Head
+from broker_node.protocols.jetstream.consumers.consumer_store import ConsumerRecord, ConsumerStore
 from broker_node.protocols.jetstream.consumers.filter_tree import FilterTree
 from broker_node.protocols.jetstream.consumers.pull import PullSender
 from broker_node.protocols.jetstream.consumers.resumption import resume_after
@@ -54,7 +54,7 @@ log = logging.getLogger("mq9.jetstream")
 
 _ACTION: Final = "advisory.v1.consumer_action"
 _CONSUMER_ROWS: Final = 10  # The `Work` of loading or closing one consumer.
-_NUMBER_BITS: Final = 62  # The size of `Head.number`.
+_NUMBER_BITS: Final = 62  # The size of `ConsumerRecord.number`.
 
 
 @holds(for_requests="_removing")
@@ -92,7 +92,7 @@ class Consumers:
         self._unloaded: dict[str, None] = {}
         # The numbers with rows that no loaded consumer has claimed. Once all consumers are loaded,
         # these belong to removed ones.
-        self._headless: set[int] = set()
+        self._without_record: set[int] = set()
         self._removing = 0  # The number of consumers whose removal is not durable yet.
         self._is_corrupt = False  # It is unknown which messages a consumer needs.
         stream.listeners.append(self)
@@ -128,13 +128,13 @@ class Consumers:
             names = self.store.names()
             numbers = self.store.numbers()
             self._unloaded = dict.fromkeys(names)
-            self._headless = set(numbers)
+            self._without_record = set(numbers)
             self.changes.purged = self.stream.first_seq() - 1
         except StorageError as failure:
             self._on_corruption(failure)
         yield from self._load_rest()
         if not self._is_corrupt:
-            self.cleaner.removed_numbers += self._headless
+            self.cleaner.removed_numbers += self._without_record
         self.cleaner.search()
 
     def _load_rest(self) -> Work:
@@ -146,11 +146,11 @@ class Consumers:
 
     def _load(self, name: str) -> None:
         try:
-            if (head := self.store.head(name)) is not None:
-                self._headless.discard(head.number)
-                config = msgspec.json.decode(head.config, type=ConsumerConfig)
-                unacked = self.store.load(head.number, config)
-                self._add(Consumer(self, config, head, unacked, is_loaded=True))
+            if (record := self.store.record(name)) is not None:
+                self._without_record.discard(record.number)
+                config = msgspec.json.decode(record.config, type=ConsumerConfig)
+                unacked = self.store.load(record.number, config)
+                self._add(Consumer(self, config, record, unacked, is_loaded=True))
         except StorageError as failure:
             self._on_corruption(failure)
 
@@ -175,7 +175,7 @@ class Consumers:
         self._count(consumer, -1)
 
     def _count(self, consumer: Consumer, sign: int) -> None:
-        account = consumer.head.account
+        account = consumer.record.account
         self._broker_places.add(account, sign)
         self._stream_places.add(account, sign)
         self.items.add(account, sign * consumer.config.filter_tokens)
@@ -277,7 +277,7 @@ class Consumers:
             if config.durable_name or config.ack_policy != "none":
                 raise stream.mailbox.backend.refuse()
             config.mem_storage = True  # So clients can still read keys and objects.
-        head = Head(
+        record = ConsumerRecord(
             number=secrets.randbits(_NUMBER_BITS),
             config=msgspec.json.encode(config),
             created_ms=stream.partition.clock.wall_ms(),
@@ -288,7 +288,7 @@ class Consumers:
         after = resume_after(stream, config, reply_to)
         if after is None:
             after = self.start_after(config)
-        consumer = Consumer(self, config, head, Unacked(after))
+        consumer = Consumer(self, config, record, Unacked(after))
         self._add(consumer)
 
         def on_stored(failure: Mq9Error | None) -> None:
@@ -302,7 +302,7 @@ class Consumers:
 
         # In a cluster, an ephemeral consumer in memory has rows too, but does not wait for them.
         if consumer.has_rows:
-            self.store.stage_head(config.name, head)
+            self.store.stage_record(config.name, record)
             consumer.save(on_stored if config.is_stored else None)
         if not config.is_stored:
             stream.partition.hooks.call_soon(lambda: on_stored(None))
@@ -382,7 +382,7 @@ class Consumers:
 
         A repetition takes over only a consumer that has stopped.
         """
-        old = consumer.head.author
+        old = consumer.record.author
         if config != consumer.config or old is None:
             return author
         has_stopped = bool(self._refusal(config, old))
@@ -392,19 +392,21 @@ class Consumers:
         self, consumer: Consumer, config: ConsumerConfig, author: Author | None, done: Done
     ) -> None:
         """Change the configuration and the author. `done` runs when they are durable."""
-        old, old_head = consumer.config, consumer.head
+        old, old_record = consumer.config, consumer.record
         more_tokens = config.filter_tokens - old.filter_tokens
-        if more_tokens > 0 and not self.items.has_capacity(old_head.account, more_tokens):
+        if more_tokens > 0 and not self.items.has_capacity(old_record.account, more_tokens):
             raise _no_capacity()
         enforce(update_rules(old, config))
         if config.deliver_subject != old.deliver_subject and consumer.sender.has_client():
             raise JetStreamError(400, 10013, "consumer name already in use")
-        head = msgspec.structs.replace(old_head, config=msgspec.json.encode(config), author=author)
+        record = msgspec.structs.replace(
+            old_record, config=msgspec.json.encode(config), author=author
+        )
         search = self.cleaner.search_for(consumer)
 
         def on_stored(failure: Mq9Error | None) -> None:
             if failure is not None and not consumer.is_closed:
-                self._undo_update(consumer, old_head)
+                self._undo_update(consumer, old_record)
             elif config.filters != old.filters:
                 self.cleaner.asks_by_filter |= len(consumer.unacked) > 0
                 search()
@@ -412,32 +414,34 @@ class Consumers:
                 consumer.advise_pause()
             done(failure)
 
-        self._configure(consumer, config, head)
-        if consumer.has_rows and head != old_head:
-            self.store.stage_head(config.name, head)
+        self._configure(consumer, config, record)
+        if consumer.has_rows and record != old_record:
+            self.store.stage_record(config.name, record)
             consumer.save(is_complete=True)  # A new filter may not include the latest deliveries.
         self.store.commit.then(on_stored)
 
-    def _undo_update(self, consumer: Consumer, old_head: Head) -> None:
-        """Return to the stored definition of a consumer, or to `old_head` if it has none."""
-        head = self.store.head(consumer.name)
-        if head is None or head.number != old_head.number:
-            head = old_head
-        self._configure(consumer, msgspec.json.decode(head.config, type=ConsumerConfig), head)
+    def _undo_update(self, consumer: Consumer, old_record: ConsumerRecord) -> None:
+        """Return to the stored definition of a consumer, or to `old_record` if it has none."""
+        record = self.store.record(consumer.name)
+        if record is None or record.number != old_record.number:
+            record = old_record
+        self._configure(consumer, msgspec.json.decode(record.config, type=ConsumerConfig), record)
 
-    def _configure(self, consumer: Consumer, config: ConsumerConfig, head: Head) -> None:
+    def _configure(
+        self, consumer: Consumer, config: ConsumerConfig, record: ConsumerRecord
+    ) -> None:
         if config.filters == consumer.config.filters:
             # It must keep its nodes in the tree, which can have changes that wait for their round.
-            consumer.configure(config, head)
+            consumer.configure(config, record)
             return
         self._discard(consumer)
-        consumer.configure(config, head)
+        consumer.configure(config, record)
         self._add(consumer)
 
     def reset(self, old: Consumer, seq: int, done: Done) -> Consumer:
         """Replace a consumer with one that begins at this sequence, and has delivered nothing."""
-        head = msgspec.structs.replace(old.head, number=secrets.randbits(_NUMBER_BITS))
-        consumer = Consumer(self, old.config, head, Unacked(seq - 1))
+        record = msgspec.structs.replace(old.record, number=secrets.randbits(_NUMBER_BITS))
+        consumer = Consumer(self, old.config, record, Unacked(seq - 1))
         search = self.cleaner.search_for(old)
         self._close(old, is_deleted=False, successor=consumer)
 
@@ -449,7 +453,7 @@ class Consumers:
         self._removing += 1
         consumer.has_rows = old.has_rows
         if old.has_rows:
-            self.store.stage_head(old.name, consumer.head)
+            self.store.stage_record(old.name, consumer.record)
         consumer.save(on_stored)
         return consumer
 
@@ -466,7 +470,7 @@ class Consumers:
         is_stored = consumer.config.is_stored
         if consumer.has_rows:
             self._removing += 1
-            self.store.stage_head(consumer.name, None)
+            self.store.stage_record(consumer.name, None)
             self.store.commit.then(
                 self._on_removed, consumer, search, on_deleted if is_stored else ignore_result
             )
@@ -480,7 +484,7 @@ class Consumers:
         """Clean up after the commit of a consumer's removal, or bring the consumer back."""
         self._removing -= 1
         if failure is None:
-            self.cleaner.removed_numbers.append(consumer.head.number)
+            self.cleaner.removed_numbers.append(consumer.record.number)
             search()
         elif not self.stream.is_closed:
             self.stream.partition.hooks.call_soon(lambda: self._restore(consumer.name))

@@ -61,7 +61,7 @@ class PushSender:
     def on_configured(self) -> None:
         """Deliver with the present rate limit, and the rights of the present author."""
         consumer = self._consumer
-        author = consumer.head.author
+        author = consumer.record.author
         if self._rate_bps != consumer.config.rate_limit_bps:
             self._rate_bps = consumer.config.rate_limit_bps
             self._rate_s = 0.0

@@ -67,7 +67,7 @@ class ConsumerScheduler:
         self._has_timer = False
 
     def add(self, consumer: Consumer) -> None:
-        self._awake.add(consumer.head.account, consumer)
+        self._awake.add(consumer.record.account, consumer)
         if not self._has_timer:
             self._has_timer = True
             self._timers.at(self._now_s(), self._run)

@@ -98,7 +98,7 @@ def restore_failed(reason: object) -> JetStreamError:
     return JetStreamError(500, 10062, f"restore failed: {reason}")
 
 
-def _frame_head(content: bytes | bytearray) -> bytes:
+def _frame_header(content: bytes | bytearray) -> bytes:
     checksum = crc32c(content)
     rotated = (checksum >> 15) | (checksum << 17)
     masked = (rotated + _CHECKSUM_MASK) & 0xFFFFFFFF
@@ -111,7 +111,7 @@ def _frames(content: bytes) -> bytes:
         content[start : start + _FRAME_BYTES_MAX]
         for start in range(0, len(content), _FRAME_BYTES_MAX)
     ]
-    return b"".join([_frame_head(part) + part for part in parts])
+    return b"".join([_frame_header(part) + part for part in parts])
 
 
 # The identifier of S2, and our version. Raise it if old records cannot be read any more.
@@ -162,7 +162,7 @@ class Decoder:
         if len(frames) < end:
             return False
         content = frames[_FRAME.size : end]
-        if frames[: _FRAME.size] != _frame_head(content):
+        if frames[: _FRAME.size] != _frame_header(content):
             raise restore_failed("the archive is damaged: wrong checksum")
         self._content += content
         del frames[:end]

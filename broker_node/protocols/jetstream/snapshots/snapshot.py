@@ -239,7 +239,7 @@ class Snapshot(ArchiveTransfer):
         now_s = self.clock.monotonic_s()
         rows = bytearray()
         # The consumer continues between the steps, so its state is copied first.
-        config = consumer.head.config
+        config = consumer.record.config
         after = unacked.after
         consumer_seq = unacked.consumer_seq
         messages = {**unacked.open, **unacked.exhausted}

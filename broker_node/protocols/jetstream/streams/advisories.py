@@ -25,12 +25,12 @@ def advise(partition: Partition, event: str, kind: str, **fields: object) -> Non
     subject = f"$JS.EVENT.{event}".encode()
     if not host.is_wanted(subject):
         return
-    head = {
+    common = {
         "type": f"io.nats.jetstream.{kind}",
         "id": secrets.token_hex(11),
         "timestamp": timestamp(partition.clock.real_ms()),
     }
-    message = Publish(subject, b"", b"", msgspec.json.encode(head | fields))
+    message = Publish(subject, b"", b"", msgspec.json.encode(common | fields))
     partition.timers.at(partition.clock.monotonic_s(), host.publish, message, PublishOptions())
 
 

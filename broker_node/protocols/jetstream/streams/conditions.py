@@ -55,7 +55,7 @@ def last_staged(stream: Stream, subject: bytes) -> int:
     if not _is_possible(subject):
         raise JetStreamError(400, 10003, "invalid subject in a condition")
     if is_literal(subject):
-        return stream.writer.head(subject)[0]
+        return stream.writer.summary(subject)[0]
     known = stream.owner.last_matches.get(stream, {})
     found = known if subject in known else search_briefly(stream, [subject])
     if found is None:
@@ -98,7 +98,7 @@ def search(stream: Stream, patterns: Collection[bytes]) -> Generator[int, None, 
         while bits:
             lowest_bit = bits & -bits
             pattern = numbered[lowest_bit.bit_length() - 1]
-            last, _ = writer.head(subject)
+            last, _ = writer.summary(subject)
             newest[pattern] = max(newest[pattern], (last, subject))
             bits ^= lowest_bit
 
@@ -107,9 +107,11 @@ def search(stream: Stream, patterns: Collection[bytes]) -> Generator[int, None, 
 
     def read_index(pattern: bytes) -> Generator[int, None, None]:
         newest[pattern] = 0, b""
-        for heads in stream.heads(Filter((pattern,))):
+        for summaries in stream.summaries(Filter((pattern,))):
             settled = [
-                (head.last, head.subject) for head in heads if head.subject not in writer.changing
+                (summary.last, summary.subject)
+                for summary in summaries
+                if summary.subject not in writer.changing
             ]
             if settled:
                 _, subject = max(settled)
@@ -130,7 +132,7 @@ def search(stream: Stream, patterns: Collection[bytes]) -> Generator[int, None, 
             unknown = [
                 pattern
                 for pattern, (last, subject) in newest.items()
-                if last and writer.head(subject)[0] != last
+                if last and writer.summary(subject)[0] != last
             ]
             if not unknown:
                 return {pattern: last for pattern, (last, _) in newest.items()}

@@ -99,7 +99,7 @@ class CopyWriter:
         if rollup not in (b"sub", b"all"):
             rollup = b""
         check_capacity(stream, message, rollup)
-        previous = writer.head(subject)[0]
+        previous = writer.summary(subject)[0]
         if is_mirror:
             mailbox.last_id = original.seq - 1  # `add` assigns the next sequence.
         seq = writer.add(message, previous)

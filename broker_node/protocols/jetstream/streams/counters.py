@@ -55,7 +55,7 @@ def next_total(
 
 
 def _staged_total(stream: Stream, subject: bytes) -> int:
-    last = stream.writer.head(subject)[0]
+    last = stream.writer.summary(subject)[0]
     if not last:
         return 0
     entry = stream.writer.find(last)

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker_node.core import Table, Timer, tier_range
 from broker_node.core.streams import PLAIN_RECORD_BYTES, pack_stream_rows, read_messages
-from broker_node.protocols.jetstream.streams.stream_keys import subject_head_key
+from broker_node.protocols.jetstream.streams.stream_keys import subject_summary_key
 from broker_node.protocols.jetstream.streams.stream_writer import Cut
 from mq9.common.config.features import PURGED_RANGES
 from mq9.common.config.limits import STREAM_CUT_ROWS, STREAM_REMOVED_ROWS, STREAM_STEP_BYTES
@@ -161,7 +161,7 @@ class PurgedRanges:
                     subjects=writer.subjects - len(counts.by_subject),
                     size_bytes=writer.size_bytes - counts.size_bytes,
                     record_bytes=mailbox.size_bytes - counts.record_bytes,
-                    heads=self._heads(counts.by_subject, last, are_kept=True),
+                    summaries=self._summaries(counts.by_subject, last, are_kept=True),
                 )
         return None
 
@@ -184,9 +184,11 @@ class PurgedRanges:
             del gone[needed:]
             counts = self._count(gone)
         last = seqs[len(gone) - 1]
-        heads = self._heads(counts.by_subject, last, are_kept=False)
-        ended_subjects = len(counts.by_subject) - len(heads)
-        return Cut(last, len(gone), ended_subjects, counts.size_bytes, counts.record_bytes, heads)
+        summaries = self._summaries(counts.by_subject, last, are_kept=False)
+        ended_subjects = len(counts.by_subject) - len(summaries)
+        return Cut(
+            last, len(gone), ended_subjects, counts.size_bytes, counts.record_bytes, summaries
+        )
 
     def _count(self, messages: list[StoredMessage]) -> _Counts:
         subjects = [each.reply for each in messages]
@@ -197,10 +199,10 @@ class PurgedRanges:
         size_bytes = self._writer.size_of_records(len(messages), record_bytes, len(headers))
         return _Counts(Counter(subjects), size_bytes, record_bytes)
 
-    def _heads(
+    def _summaries(
         self, counts: Counter[bytes], last: int, *, are_kept: bool
     ) -> dict[bytes, tuple[int, int]]:
-        """Return the new heads of the subjects that have messages on both sides of the cut.
+        """Return the new summaries of the subjects that have messages on both sides of the cut.
 
         `counts` has the messages that stay if `are_kept`, and otherwise those that go.
         """
@@ -262,11 +264,11 @@ class PurgedRanges:
             subjects = list(
                 {each.reply for each in messages.values() if each.reply not in writer.changing}
             )
-            heads = writer.stored_heads(subjects)
+            summaries = writer.stored_summaries(subjects)
             batch = mailbox.backend.commit.batch
             ended = [
-                subject_head_key(mailbox.id, subject)
-                for subject, (_, total) in zip(subjects, heads, strict=False)
+                subject_summary_key(mailbox.id, subject)
+                for subject, (_, total) in zip(subjects, summaries, strict=False)
                 if not total
             ]
             # In a batch, None deletes a row.

@@ -109,7 +109,7 @@ class RetainedSpace:
         if self._has_capacity(account, size, bytes_left):
             return
         writer = self._stream.writer
-        seq = writer.head(message.reply)[0]
+        seq = writer.summary(message.reply)[0]
         replaced = writer.find(seq) if seq else None
         if replaced is not None:
             owner, freed = _usage(replaced.message)

@@ -210,7 +210,7 @@ class Scheduler:
         is_purge = options.get(b"Nats-Schedule-Next") == b"purge"
         if not is_purge or other == subject or not _is_subject(other):
             raise _invalid_scheduler()
-        last, _ = self._stream.writer.head(other)
+        last, _ = self._stream.writer.summary(other)
         if last not in (0, self._seq_of(other)):  # Its last message is no schedule.
             raise _invalid_scheduler()
         self._partition.mailboxes.access.check_publication(author, other, 0, is_counted=True)
@@ -302,7 +302,7 @@ class Scheduler:
 
     def _seq_of(self, subject: bytes) -> int:
         """Return the last sequence of a subject if that message is a schedule, otherwise 0."""
-        last = self._stream.writer.head(subject)[0]
+        last = self._stream.writer.summary(subject)[0]
         return last if self._is_schedule(last) else 0
 
     def _count(self, schedule: _Schedule, difference: int) -> None:
@@ -527,7 +527,7 @@ class Scheduler:
             raise error("FORBIDDEN", reason="the stream has stopped")
         content = entry.message
         if source := options.get(b"Nats-Schedule-Source"):
-            last, _ = stream.writer.head(source)
+            last, _ = stream.writer.summary(source)
             if (source_entry := stream.writer.find(last)) is not None:
                 content = source_entry.message
         header = without_lines(content.header, _ORDER_LINES)

@@ -72,7 +72,7 @@ def check_options(stream: Stream, subject: bytes, options: Options) -> int:
     if (expected := options.get(b"Nats-Expected-Last-Subject-Sequence")) is not None:
         # As in nats-server, wildcards in the message's own subject apply too.
         is_own = other is None and is_literal(subject)
-        last = writer.head(subject)[0] if is_own else last_staged(stream, other or subject)
+        last = writer.summary(subject)[0] if is_own else last_staged(stream, other or subject)
         _check_sequence(expected, last)
     elif other is not None:
         raise JetStreamError(400, 10193, "missing sequence for expected last sequence per subject")
@@ -126,7 +126,7 @@ def check_capacity(stream: Stream, message: StoredMessage, rollup: bytes) -> Non
             503, 10077, "maximum bytes exceeded" if config.discard == "new" else "message too large"
         )
     if config.discard == "new" and not rollup:
-        is_replacing = 0 < config.max_msgs_per_subject <= writer.head(message.reply)[1]
+        is_replacing = 0 < config.max_msgs_per_subject <= writer.summary(message.reply)[1]
         if is_replacing and config.discard_new_per_subject:
             raise JetStreamError(503, 10077, "maximum messages per subject exceeded")
         if 0 < config.max_msgs <= mailbox.messages and not is_replacing:
@@ -182,7 +182,7 @@ def store(stream: Stream, message: StoredMessage, options: Options, done: Stored
     trimmer = stream.trimmer
     subject = message.reply
     rollup = options.get(b"Nats-Rollup", b"").lower()
-    previous = writer.head(subject)[0] if config.republish is not None else 0
+    previous = writer.summary(subject)[0] if config.republish is not None else 0
     is_rolled_up = is_within_limits = True
     with stream.mailbox.backend.commit.atomic():
         try:

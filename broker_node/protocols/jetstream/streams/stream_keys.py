@@ -17,7 +17,7 @@ def stream_state_key(mailbox: int) -> bytes:
     return pack_u64(mailbox) + b"\0"
 
 
-def subject_head_key(mailbox: int, subject: bytes) -> bytes:
+def subject_summary_key(mailbox: int, subject: bytes) -> bytes:
     """SUBJECT key of the row with the last id and the number of the messages of a subject.
 
     Subjects contain no zero byte.

@@ -5,7 +5,7 @@ The store can be ahead of this state (stream_writer.py). So each read ignores th
 removed or overwritten.
 
 A read with a filter has two ways: through the messages in their order, or through the *index*,
-which has a head for each subject, and a row for each message (stream_keys.py).
+which has a summary for each subject, and a row for each message (stream_keys.py).
 
 No function reads much at once. Those that may need many rows are *scans*, generators for
 `scans.py`: they yield after each step, and the stream can change before the next one.
@@ -20,8 +20,8 @@ from itertools import chain, islice, repeat, takewhile, zip_longest
 from typing import Final, NamedTuple
 
 from broker_node.core import Table, holds, message_key, tier_range, verified_payload
-from broker_node.core.streams import read_heads, read_messages
-from broker_node.protocols.jetstream.streams.stream_keys import subject_head_key, subject_key
+from broker_node.core.streams import read_messages, read_summaries
+from broker_node.protocols.jetstream.streams.stream_keys import subject_key, subject_summary_key
 from broker_node.protocols.jetstream.streams.stream_writer import (
     PAIR,
     Cut,
@@ -41,13 +41,13 @@ _SUBJECT_END: Final = -9  # in the key of a message, a zero byte and the sequenc
 _FEW_SUBJECTS: Final = internal_bound("jetstream.stream_reader.few_subjects", 16)
 # So many messages are read before their size is known.
 _ROWS_AT_ONCE: Final = internal_bound("jetstream.stream_reader.rows_at_once", 32)
-_SHORT_ROWS: Final = 8  # the heads in one read of `_heads_at_once`
+_SHORT_ROWS: Final = 8  # the summaries in one read of `_summaries_at_once`
 # The size of the messages that are read together, before it is known how many are needed.
 _AHEAD_BYTES: Final = internal_bound("jetstream.stream_reader.ahead_bytes", 256 * 1024, least=64)
 _AFTER_ALL: Final = b"\xff" * 512  # greater than the rest of any key
 
 
-class Head(NamedTuple):
+class SubjectSummary(NamedTuple):
     """A subject, its last sequence and the number of its messages."""
 
     subject: bytes
@@ -245,25 +245,25 @@ class StreamReader:
 
     def _before_next(self, wanted: Filter, after: int) -> int:
         """Return the sequence before the next match, or `after` if one step cannot find it."""
-        if wanted is self._wide_filter or (heads := self._heads_at_once(wanted)) is None:
+        if wanted is self._wide_filter or (summaries := self._summaries_at_once(wanted)) is None:
             self._wide_filter = wanted
             return after
         nexts = (
-            self.seqs_of(head.subject, after, 1) if head.total > 1 else [head.last]
-            for head in heads
-            if head.last > after
+            self.seqs_of(summary.subject, after, 1) if summary.total > 1 else [summary.last]
+            for summary in summaries
+            if summary.last > after
         )
         return min(chain.from_iterable(nexts), default=self.last_seq + 1) - 1
 
-    def _heads_at_once(self, wanted: Filter) -> list[Head] | None:
-        """Return the heads of the matching subjects, or None if they need more than one step.
+    def _summaries_at_once(self, wanted: Filter) -> list[SubjectSummary] | None:
+        """Return the summaries of the matching subjects, or None if they need more than one step.
 
         The reads are short, because the search can skip subjects only between two of them.
         """
         if len(wanted.patterns) > _FEW_SUBJECTS or len(self.writer.changing) > STREAM_STEP_ROWS:
             return None
         reads_max = STREAM_STEP_ROWS // _SHORT_ROWS
-        parts = list(islice(self.heads(wanted, _SHORT_ROWS), reads_max))
+        parts = list(islice(self.summaries(wanted, _SHORT_ROWS), reads_max))
         return list(chain.from_iterable(parts)) if len(parts) < reads_max else None
 
     def includes_all(self, wanted: Filter) -> bool:
@@ -271,14 +271,16 @@ class StreamReader:
         if wanted.is_all:
             return True
         if self.subjects <= _FEW_SUBJECTS:
-            heads, position = self._heads_from(ALL, b"", b"", _FEW_SUBJECTS + 1)
-            return position is None and all(wanted.matches(head.subject) for head in heads)
+            summaries, position = self._summaries_from(ALL, b"", b"", _FEW_SUBJECTS + 1)
+            return position is None and all(
+                wanted.matches(summary.subject) for summary in summaries
+            )
         # With many subjects, this works only for a pattern such as `a.b.>`. The index must have no
         # subject before or after those with its start.
         start = literal_start(wanted.patterns[0])
         if wanted.patterns[0] != start + b">":
             return False
-        prefix = subject_head_key(self.mailbox.id, b"")[:_SUBJECT_AT]
+        prefix = subject_summary_key(self.mailbox.id, b"")[:_SUBJECT_AT]
         before = prefix, prefix + start
         after = prefix + start + b"\xff", prefix + _AFTER_ALL
         if any(self._store.keys(Table.SUBJECT, *bounds, 1) for bounds in (before, after)):
@@ -293,29 +295,29 @@ class StreamReader:
             return list(wanted.literals)
         found: list[bytes] = []
         for start in wanted.starts():
-            heads, position = self._heads_from(wanted, start, start, _FEW_SUBJECTS + 1)
-            found += [head.subject for head in heads]
+            summaries, position = self._summaries_from(wanted, start, start, _FEW_SUBJECTS + 1)
+            found += [summary.subject for summary in summaries]
             if position is not None or len(found) > _FEW_SUBJECTS:
                 return None
         return found
 
     # --- Subjects ---------------------------------------------------------------------------------
 
-    def head(self, subject: bytes) -> tuple[int, int]:
+    def summary(self, subject: bytes) -> tuple[int, int]:
         """The last sequence of a subject or 0, and the number of its messages."""
         changing = self.writer.changing.get(subject)
-        return self.writer.stored_head(subject) if changing is None else changing.durable
+        return self.writer.stored_summary(subject) if changing is None else changing.durable
 
-    def stored_heads(self, subjects: list[bytes]) -> list[tuple[int, int]]:
+    def stored_summaries(self, subjects: list[bytes]) -> list[tuple[int, int]]:
         """Return the last sequence and the message count of subjects without staged changes.
 
         The result ends before a corrupt row.
         """
-        return self.writer.stored_heads(subjects)
+        return self.writer.stored_summaries(subjects)
 
     def last_of(self, subject: bytes) -> int:
         """The last sequence of a subject, or 0."""
-        return self.head(subject)[0]
+        return self.summary(subject)[0]
 
     def last_until(self, subject: bytes, until: int) -> int:
         """The last sequence of a subject that is not greater than `until`, or 0."""
@@ -337,58 +339,62 @@ class StreamReader:
         removed = (seq for seq in changing.removed if after < seq <= last)
         return sorted({*seqs, *removed})[:limit]
 
-    def _heads_from(
+    def _summaries_from(
         self, wanted: Filter, start: bytes, position: bytes, limit: int
-    ) -> tuple[list[Head], bytes | None]:
-        """Read up to `limit` heads from `position` on, of subjects that begin with `start`.
+    ) -> tuple[list[SubjectSummary], bytes | None]:
+        """Read up to `limit` summaries from `position` on, of subjects that begin with `start`.
 
         Returns those that match, and the next position, which is None at the end.
         """
         if not self.subjects:
             return [], None  # the rows of purged subjects may still exist
-        prefix = subject_head_key(self.mailbox.id, b"")[:_SUBJECT_AT]
+        prefix = subject_summary_key(self.mailbox.id, b"")[:_SUBJECT_AT]
         purged_id = self.mailbox.purged_id
         rows = self._store.scan(
             Table.SUBJECT, prefix + position, prefix + start + _AFTER_ALL, limit
         )
         keys = [row[0] for row in rows]
-        pairs = read_heads(keys, [row[1] for row in rows])
-        # `read_heads` stops at a corrupt row, for which `verified_payload` raises the error.
+        pairs = read_summaries(keys, [row[1] for row in rows])
+        # `read_summaries` stops at a corrupt row, for which `verified_payload` raises the error.
         pairs += [PAIR.unpack(verified_payload(*row)) for row in rows[len(pairs) :]]
-        heads = dict(zip([key[_SUBJECT_AT:-1] for key in keys], pairs, strict=True))
+        summaries = dict(zip([key[_SUBJECT_AT:-1] for key in keys], pairs, strict=True))
         following = _next_subject(wanted, keys[-1][_SUBJECT_AT:-1]) if len(rows) == limit else None
         stop = following or start + _AFTER_ALL
         for subject, changing in self.writer.changing.items():
             if position <= subject + b"\0" < stop:
-                heads[subject] = changing.durable
+                summaries[subject] = changing.durable
         found = []
-        for subject in sorted(heads if wanted.is_all else filter(wanted.matches, heads)):
-            last, total = heads[subject]
+        for subject in sorted(summaries if wanted.is_all else filter(wanted.matches, summaries)):
+            last, total = summaries[subject]
             if last > purged_id:
-                found.append(Head(subject, last, total))
+                found.append(SubjectSummary(subject, last, total))
         return found, following
 
-    def heads(self, wanted: Filter, rows: int = STREAM_STEP_ROWS) -> Iterator[list[Head]]:
+    def summaries(
+        self, wanted: Filter, rows: int = STREAM_STEP_ROWS
+    ) -> Iterator[list[SubjectSummary]]:
         """The subjects that match, ascending, in steps. A step can be empty."""
         for start in wanted.starts():
             position: bytes | None = start
             while position is not None:
-                heads, position = self._heads_from(wanted, start, position, rows)
-                yield heads
+                summaries, position = self._summaries_from(wanted, start, position, rows)
+                yield summaries
 
-    def heads_from(self, wanted: Filter, position: bytes) -> tuple[list[Head], bytes | None]:
-        """Return one step of `heads` from `position` on, and the next position or None."""
-        found: list[Head] = []
+    def summaries_from(
+        self, wanted: Filter, position: bytes
+    ) -> tuple[list[SubjectSummary], bytes | None]:
+        """Return one step of `summaries` from `position` on, and the next position or None."""
+        found: list[SubjectSummary] = []
         rows = 0
         for start in wanted.starts():
             if rows >= STREAM_STEP_ROWS:
                 return found, start
             if position < start + _AFTER_ALL:
-                heads, following = self._heads_from(
+                summaries, following = self._summaries_from(
                     ALL, start, max(start, position), STREAM_STEP_ROWS
                 )
-                found += [head for head in heads if wanted.matches(head.subject)]
-                rows += 1 + len(heads)
+                found += [summary for summary in summaries if wanted.matches(summary.subject)]
+                rows += 1 + len(summaries)
                 if following is not None:
                     return found, following
         return found, None
@@ -401,10 +407,10 @@ class StreamReader:
             newest = self.read(self.last_seq)
             if newest is not None and wanted.matches(newest.reply):
                 return self.last_seq
-            best = Head(b"", 0, 0)
+            best = SubjectSummary(b"", 0, 0)
             until = self.last_seq
-            for step, heads in enumerate(self.heads(wanted)):
-                best = max([best, *heads], key=lambda head: head.last)
+            for step, summaries in enumerate(self.summaries(wanted)):
+                best = max([best, *summaries], key=lambda summary: summary.last)
                 # With many subjects, the newest messages usually answer sooner than the index. So
                 # each further step also reads some of them, backwards.
                 if step:
@@ -451,14 +457,14 @@ class StreamReader:
         is_from_start = after < first
         has_no_gaps = self.messages == last - first + 1
         if is_from_start and wanted.is_literal:
-            return sum(self.head(subject)[1] for subject in wanted.literals)
+            return sum(self.summary(subject)[1] for subject in wanted.literals)
         if (is_from_start or has_no_gaps) and self.includes_all(wanted):
             return min(self.messages, last - after)
         if last - after <= STREAM_STEP_ROWS:
             found, position = self.read_after(after, wanted, STREAM_STEP_ROWS)
             return len(found) if position >= last else None
-        if is_from_start and (heads := self._heads_at_once(wanted)) is not None:
-            return sum(head.total for head in heads)
+        if is_from_start and (summaries := self._summaries_at_once(wanted)) is not None:
+            return sum(summary.total for summary in summaries)
         return None
 
     def _count_rows(self, wanted: Filter, after: int) -> Generator[int, None, int]:
@@ -512,7 +518,7 @@ class StreamReader:
 
 
 def _next_subject(wanted: Filter, subject: bytes) -> bytes:
-    """Return the position at which a search of the heads continues after `subject`.
+    """Return the position at which a search of the summaries continues after `subject`.
 
     With a single pattern, it skips what cannot match. For `a.*.x`, it goes from `a.1.b` to `a.1.x`,
     and from `a.1.y` behind all subjects that begin with `a.1.`.

@@ -142,7 +142,7 @@ class Trimmer:
 
     def excess_of(self, subject: bytes, kept: int) -> Iterator[Entry]:
         """The messages of a subject before its last `kept` ones, for one call of `remove_some`."""
-        _, total = self._writer.head(subject)
+        _, total = self._writer.summary(subject)
         if total <= kept:
             return iter(())
         return self._writer.oldest(subject, min(total - kept, STREAM_REMOVED_ROWS))
@@ -168,9 +168,9 @@ class Trimmer:
         yield 0  # The index shows only durable subjects.
         if stream.messages <= stream.subjects:  # Each subject has one message.
             return
-        for heads in stream.heads(ALL):
+        for summaries in stream.summaries(ALL):
             kept = stream.config.max_msgs_per_subject
-            subjects = [head.subject for head in reversed(heads) if head.total > kept]
+            subjects = [summary.subject for summary in reversed(summaries) if summary.total > kept]
             while not self.limit_subjects(subjects):
                 yield 0
             yield 0
@@ -208,7 +208,7 @@ class Trimmer:
         finished: list[bytes] = []
         while rows_left and subjects and (state := states.get(subjects[-1])) is not None:
             excess = max(state.total - kept, 0)
-            if state.total <= 1:  # The head names the only message, so no read is needed.
+            if state.total <= 1:  # The summary names the only message, so no read is needed.
                 found = [state.last] * excess
             else:
                 limit = min(excess, rows_left)
@@ -260,8 +260,8 @@ class Trimmer:
 
     def _purge_subjects(self, purge: Purge) -> Job:
         """Purge the matching subjects through the index, without reading other messages."""
-        for heads in self._stream.heads(purge.wanted):
-            subjects = [head.subject for head in reversed(heads)]
+        for summaries in self._stream.summaries(purge.wanted):
+            subjects = [summary.subject for summary in reversed(summaries)]
             while True:
                 purge.purged += self._shorten(subjects, 0, purge.until)
                 yield 0
@@ -343,7 +343,7 @@ class Trimmer:
         ttl_s = stream.config.subject_delete_marker_ttl // SECOND_NS
         if not ttl_s or stream.config.sealed or is_marker(entry.message.header):
             return
-        _, total = self._writer.head(subject)
+        _, total = self._writer.summary(subject)
         if not total:
             self._writer.add(stream.new_message(subject, marker_header(ttl_s), b"", ttl_s))
 

@@ -5,8 +5,8 @@ it. The *durable* state is what readers see. The store is anywhere between them,
 change before the commit returns. So this module keeps each change in memory until then, and each
 read corrects the rows with it. To *settle* a change is to move it to the durable state.
 
-The *head* of a subject is the pair of its last sequence and the number of its messages. A subject
-without messages has the head (0, 0).
+The *summary* of a subject is the pair of its last sequence and the number of its messages. A
+subject without messages has the summary (0, 0).
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ from broker_node.core.streams import (
     PLAIN_RECORD_BYTES,
     PURGED,
     MessageReader,
-    pack_heads,
     pack_message,
     pack_stream_rows,
+    pack_summaries,
     purged_key,
-    read_heads,
     read_messages,
     read_purged,
+    read_summaries,
 )
 from broker_node.protocols.jetstream.streams.stream_keys import (
     stream_state_key,
-    subject_head_key,
     subject_key,
+    subject_summary_key,
 )
 from mq9.common.config.limits import STREAM_STEP_ROWS
 from mq9.errors import Mq9Error
@@ -103,8 +103,8 @@ class Cut(NamedTuple):
     subjects: int
     size_bytes: int
     record_bytes: int
-    # The new heads of the subjects that lose only some of their messages.
-    heads: dict[bytes, tuple[int, int]]
+    # The new summaries of the subjects that lose only some of their messages.
+    summaries: dict[bytes, tuple[int, int]]
     is_trimmed: bool = False  # a limit causes it, and no purge
 
 
@@ -121,7 +121,7 @@ Change = Step | Cut | Removal
 class Changing(msgspec.Struct, gc=False):
     """A subject with changes whose commit has not returned."""
 
-    durable: tuple[int, int]  # the head that readers see
+    durable: tuple[int, int]  # the summary that readers see
     last: int  # this and `total` are the staged state
     total: int
     steps: int = 0  # how many of its changes are not settled
@@ -137,7 +137,7 @@ class StreamWriter:
 
     `added` and `removed` have each message whose addition or removal is not settled, so a message
     can be in both. `changing` has each subject with such changes, until its `steps` are 0. For any
-    other subject, the store has the right head. Changes settle in the order in which they were
+    other subject, the store has the right summary. Changes settle in the order in which they were
     staged. After a failed commit, `reset` forgets them all.
     """
 
@@ -148,8 +148,10 @@ class StreamWriter:
         self.store = mailbox.backend.store
         self._reader = reader
         self._has_memory_sizes = mailbox.backend.is_memory or mailbox.definition.has_memory_sizes
-        # `subject_head_key` as a template for the subject.
-        self._head_form = subject_head_key(mailbox.id, b"")[:-1].replace(b"%", b"%%") + b"%b\0"
+        # `subject_summary_key` as a template for the subject.
+        self._summary_form = (
+            subject_summary_key(mailbox.id, b"")[:-1].replace(b"%", b"%%") + b"%b\0"
+        )
         self._on_durable = on_durable
         # Gets the sequence of each removed message, to delete the row of its schedule.
         self.on_remove: Callable[[int], None] | None = None
@@ -196,27 +198,27 @@ class StreamWriter:
 
     # --- The store --------------------------------------------------------------------------------
 
-    def stored_head(self, subject: bytes) -> tuple[int, int]:
+    def stored_summary(self, subject: bytes) -> tuple[int, int]:
         """The last sequence and the number of messages of a subject without staged changes."""
-        key = self._head_form % subject
+        key = self._summary_form % subject
         row = self.store.get(_SUBJECT, key)
-        heads = read_heads([key], [row])
-        # `read_heads` stops at a corrupt row, for which `verified_payload` raises the error.
-        head = heads[0] if heads else PAIR.unpack(verified_payload(key, row or b""))
-        return head if head[0] > self.mailbox.purged_id else (0, 0)
+        summaries = read_summaries([key], [row])
+        # `read_summaries` stops at a corrupt row, for which `verified_payload` raises the error.
+        summary = summaries[0] if summaries else PAIR.unpack(verified_payload(key, row or b""))
+        return summary if summary[0] > self.mailbox.purged_id else (0, 0)
 
-    def stored_heads(self, subjects: list[bytes]) -> list[tuple[int, int]]:
+    def stored_summaries(self, subjects: list[bytes]) -> list[tuple[int, int]]:
         """Return the last sequence and the message count of subjects without staged changes.
 
         The result ends before a corrupt row.
         """
-        form = self._head_form
+        form = self._summary_form
         purged_id = self.mailbox.purged_id
         keys = [form % subject for subject in subjects]
-        heads = read_heads(keys, self.store.get_many(zip(repeat(_SUBJECT), keys)))
+        summaries = read_summaries(keys, self.store.get_many(zip(repeat(_SUBJECT), keys)))
         if not purged_id:
-            return heads
-        return [head if head[0] > purged_id else (0, 0) for head in heads]
+            return summaries
+        return [summary if summary[0] > purged_id else (0, 0) for summary in summaries]
 
     def stored_message(self, seq: int) -> StoredMessage | None:
         """Return a message from the store, or None if it is missing or corrupt."""
@@ -241,11 +243,13 @@ class StreamWriter:
 
     # --- The staged state -------------------------------------------------------------------------
 
-    def head(self, subject: bytes) -> tuple[int, int]:
+    def summary(self, subject: bytes) -> tuple[int, int]:
         """The last sequence of a subject, and the number of its messages."""
         changing = self.changing.get(subject)
-        head = self.stored_head(subject) if changing is None else (changing.last, changing.total)
-        return head if head[0] > self.purged_id else (0, 0)
+        summary = (
+            self.stored_summary(subject) if changing is None else (changing.last, changing.total)
+        )
+        return summary if summary[0] > self.purged_id else (0, 0)
 
     def states_of(self, subjects: Iterable[bytes]) -> dict[bytes, Changing]:
         """The states of many subjects.
@@ -262,12 +266,12 @@ class StreamWriter:
             else:
                 new.append(subject)
         if new:
-            heads = self.stored_heads(new)
-            if len(heads) < len(new):
-                heads = list(map(self.stored_head, new))  # raises for the corrupt row
-            for subject, head in zip(new, heads, strict=True):
-                last, total = head if head[0] > purged_id else (0, 0)
-                states[subject] = Changing(head, last, total)
+            summaries = self.stored_summaries(new)
+            if len(summaries) < len(new):
+                summaries = list(map(self.stored_summary, new))  # raises for the corrupt row
+            for subject, summary in zip(new, summaries, strict=True):
+                last, total = summary if summary[0] > purged_id else (0, 0)
+                states[subject] = Changing(summary, last, total)
         return states
 
     def find(self, seq: int) -> Entry | None:
@@ -307,7 +311,7 @@ class StreamWriter:
 
     def oldest_seqs(self, subject: bytes, limit: int) -> list[int]:
         """The sequences of `oldest`."""
-        last, total = self.head(subject)
+        last, total = self.summary(subject)
         if total == 1:
             return [last][:limit]
         return list(islice(self._seqs(subject, limit), min(limit, total)))
@@ -315,7 +319,7 @@ class StreamWriter:
     def _seqs(self, subject: bytes, limit: int) -> Iterator[int]:
         """Yield the sequences of a subject, ascending. `limit` is the size of the first read."""
         changing = self.changing.get(subject)
-        # One durable message is usual in a bucket. The head names it, so no read is needed.
+        # One durable message is usual in a bucket. The summary names it, so no read is needed.
         if changing is not None and changing.durable[1] == 1 and not changing.removed:
             if changing.durable[0] > self.purged_id:
                 yield changing.durable[0]
@@ -352,9 +356,9 @@ class StreamWriter:
         """Count one more unsettled change of a subject, and return its state."""
         changing = self.changing.get(subject)
         if changing is None:
-            head = self.stored_head(subject)
-            last, total = head if head[0] > self.purged_id else (0, 0)
-            changing = self.changing[subject] = Changing(head, last, total)
+            summary = self.stored_summary(subject)
+            last, total = summary if summary[0] > self.purged_id else (0, 0)
+            changing = self.changing[subject] = Changing(summary, last, total)
         changing.steps += 1
         self.unwritten[subject] = changing
         return changing
@@ -479,14 +483,14 @@ class StreamWriter:
 
     def cut(self, cut: Cut) -> None:
         """Stage the removal of the first messages, which are durable."""
-        self.changing.update(self.states_of(cut.heads))
+        self.changing.update(self.states_of(cut.summaries))
         # Readers need the durable state of these subjects until the cut is settled.
         for subject, changing in self.changing.items():
             if 0 < changing.last <= cut.last:
-                cut.heads[subject] = 0, 0
-        for subject, head in cut.heads.items():
+                cut.summaries[subject] = 0, 0
+        for subject, summary in cut.summaries.items():
             changing = self._change(subject)
-            changing.last, changing.total = head
+            changing.last, changing.total = summary
         self.purged_id = cut.last
         self.floor = max(self.floor, cut.last)
         self.count_hidden(cut.messages)
@@ -532,7 +536,7 @@ class StreamWriter:
         """Make one step a part of the durable state."""
         seq = step.seq
         subject = step.message.reply
-        changing = self._settle_head(subject, (step.last, step.total))
+        changing = self._settle_summary(subject, (step.last, step.total))
         if step.is_added:
             self.mailbox.visible_id = step.last
             for each in range(seq, step.last + 1):
@@ -545,15 +549,15 @@ class StreamWriter:
     def settle_cut(self, cut: Cut) -> None:
         """Make a cut a part of the durable state."""
         self.mailbox.hide_until(cut.last)
-        for subject, head in cut.heads.items():
-            self._settle_head(subject, head)
+        for subject, summary in cut.summaries.items():
+            self._settle_summary(subject, summary)
         for changing in self.changing.values():
             if changing.durable[0] <= cut.last:
                 changing.durable = 0, 0
 
-    def _settle_head(self, subject: bytes, head: tuple[int, int]) -> Changing:
+    def _settle_summary(self, subject: bytes, summary: tuple[int, int]) -> Changing:
         changing = self.changing[subject]
-        changing.durable = head
+        changing.durable = summary
         changing.steps -= 1
         if not changing.steps:
             del self.changing[subject]
@@ -562,7 +566,9 @@ class StreamWriter:
     def write_state(self) -> None:
         """Put the rows that many changes share into the open batch."""
         batch = self.mailbox.backend.commit.batch
-        batch.bytes_staged += pack_heads(batch.tables[_SUBJECT], self.mailbox.id, self.unwritten)
+        batch.bytes_staged += pack_summaries(
+            batch.tables[_SUBJECT], self.mailbox.id, self.unwritten
+        )
         self.unwritten.clear()
         key = stream_state_key(self.mailbox.id)
         state = PAIR.pack(self.size_bytes, self.subjects) + self.last_msg_id

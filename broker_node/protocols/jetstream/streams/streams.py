@@ -216,9 +216,9 @@ class Streams(PartitionPart):
         stream = self.get(HIDDEN_STREAM.removeprefix(STREAM_PREFIX).decode())
         if stream is None:
             return
-        for heads in stream.heads(Filter([f"{tenant.prefix}>".encode()])):
-            for head in heads:
-                yield TenantItem("retained messages", partial(stream.remove, (head.last,)))
+        for summaries in stream.summaries(Filter([f"{tenant.prefix}>".encode()])):
+            for summary in summaries:
+                yield TenantItem("retained messages", partial(stream.remove, (summary.last,)))
             yield None
 
     def has_moving_clients(self) -> bool:

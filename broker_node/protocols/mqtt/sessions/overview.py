@@ -13,7 +13,7 @@ from typing import Any, Final
 from broker_node.core import TIERS, Mailbox, Table, tier_range, unpack_message
 from broker_node.protocols.mqtt.mailbox_topics import without_token
 from broker_node.protocols.mqtt.sessions.session_queue import parts_of
-from broker_node.protocols.mqtt.sessions.session_rows import Head
+from broker_node.protocols.mqtt.sessions.session_rows import MqttSessionState
 from broker_node.protocols.mqtt.wire.packets import Filter
 from broker_node.protocols.mqtt.wire.topics import to_topic
 from mq9.common.base.clock import Clock, shown_ms
@@ -25,15 +25,17 @@ _MESSAGES_MAX: Final = 20
 _READ_BYTES: Final = 1024 * 1024  # of each tier
 
 
-def summary_of(head: Head, filters: Mapping[str, Filter], clock: Clock) -> dict[str, Any]:
+def summary_of(
+    state: MqttSessionState, filters: Mapping[str, Filter], clock: Clock
+) -> dict[str, Any]:
     """Return the fields of a session in a list. Times are seconds since 1970."""
-    holder = head.holder
+    holder = state.holder
     expires_at = 0
     if holder is None:
-        expires_at = shown_ms(clock, head.left_ms) // 1000 + head.expiry_s
+        expires_at = shown_ms(clock, state.left_ms) // 1000 + state.expiry_s
     return {
-        "client_id": head.client_id,
-        "user": head.user,
+        "client_id": state.client_id,
+        "user": state.user,
         "connected": holder is not None,
         "broker": "" if holder is None else holder.node,
         "expires_at": expires_at,

@@ -32,7 +32,7 @@ from broker_node.core import (
     Activity,
     Evicted,
     Mailbox,
-    MessageHead,
+    MessageMetadata,
     Need,
     NewMessage,
     Offer,
@@ -43,10 +43,16 @@ from broker_node.core import (
     message_key,
     stage_plain,
     tier_range,
-    unpack_head,
+    unpack_metadata,
 )
 from broker_node.protocols.mqtt.sessions.session_host import SessionHost
-from broker_node.protocols.mqtt.sessions.session_rows import NO_RESULT, Copy, Head, Replied, Store
+from broker_node.protocols.mqtt.sessions.session_rows import (
+    NO_RESULT,
+    Copy,
+    MqttSessionState,
+    Replied,
+    Store,
+)
 from broker_node.protocols.mqtt.wire.messages import BARE_FLAGS, queue_options
 from mq9.access.principal import Author
 from mq9.common.config.bounds import internal_bound
@@ -151,11 +157,14 @@ class Queues:
     """
 
     def __init__(
-        self, partition: Partition, host: SessionHost, head_of: Callable[[bytes], Head | None]
+        self,
+        partition: Partition,
+        host: SessionHost,
+        state_of: Callable[[bytes], MqttSessionState | None],
     ) -> None:
         self._partition = partition
         self._host = host
-        self._head_of = head_of
+        self._state_of = state_of
         self._messages_max = min(MQTT_QUEUE_MESSAGES_MAX, partition.settings.max_mailbox_messages)
         self._bytes_max = min(MQTT_QUEUE_BYTES_MAX, partition.settings.max_mailbox_bytes)
 
@@ -235,18 +244,18 @@ class Queues:
         # Admission depends only on the QoS and the user, so many queues share one result.
         admitted: dict[tuple[int, Author | None], NewMessage | None] = {}
         for address, qos in copy.queues:
-            head = self._head_of(address)
-            if head is None or address not in queues:
+            state = self._state_of(address)
+            if state is None or address not in queues:
                 continue  # The session has ended, or has this batch.
             if once_id and self._find(address, once_id) is None:
                 continue  # The publisher has repeated a message with QoS 2.
             queue = queues[address]
-            key = (qos, head.author)
+            key = (qos, state.author)
             if key not in admitted:
-                admitted[key] = self._admit(queue, copy, qos, head.author)
+                admitted[key] = self._admit(queue, copy, qos, state.author)
             message = admitted[key]
             if message is None:
-                self._on_forbidden(address, head.author, copy.subject)
+                self._on_forbidden(address, state.author, copy.subject)
                 continue
             if message.options is NO_OPTIONS:
                 create_ms = max(queue.last_ms, now_ms)
@@ -359,14 +368,14 @@ class Queues:
         ]
         records = queue.backend.store.get_many((Table.MESSAGE, key) for key in keys)
         found = [
-            ((key, record), unpack_head(key, record))
+            ((key, record), unpack_metadata(key, record))
             for key, record in zip(keys, records, strict=True)
             if record is not None
         ]
         if found:
             self._remove_rows(queue, found)
 
-    def _remove_rows(self, queue: Mailbox, rows: list[tuple[Row, MessageHead]]) -> int:
+    def _remove_rows(self, queue: Mailbox, rows: list[tuple[Row, MessageMetadata]]) -> int:
         """Stage the deletion of these messages, and return how many it removes."""
         count = self._partition.deleter.stage_rows(queue, rows, has_expiry=True)
         queue.after_ack_commit(self._on_removed, queue, [key for (key, _), _ in rows])
@@ -409,7 +418,7 @@ class Queues:
 
     def _drop(self, queue: Mailbox, rows: list[Row], bytes_max: int) -> None:
         """Drop messages from the start of `rows` until the queue is within its limits."""
-        dropped: list[tuple[Row, MessageHead]] = []
+        dropped: list[tuple[Row, MessageMetadata]] = []
         messages = queue.messages
         size_bytes = queue.size_bytes
         for row in rows:
@@ -419,7 +428,7 @@ class Queues:
             key, record = row
             msg_id = int.from_bytes(key[-_MSG_ID_BYTES:])
             if msg_id not in queue.staged.deletions:
-                dropped.append((row, unpack_head(key, record)))
+                dropped.append((row, unpack_metadata(key, record)))
                 messages -= 1
                 size_bytes -= len(record)
         removed = self._remove_rows(queue, dropped)

@@ -3,7 +3,7 @@
 A key in the table MQTT_SESSION is `slot u16 | kind u8 | digest of user and client id | end`:
 
     kind         end of the key               value
-    HEAD         none                         `Head`
+    STATE        none                         `MqttSessionState`
     FILTER       the digest of its pattern    `Filter`
     PACKET_IDS   none                         `PacketIds`
     WILL         its connection               `Will`
@@ -81,7 +81,7 @@ def pattern_key(pattern: str) -> bytes:
 class Kind(IntEnum):
     """The kind in a key. The numbers are on disk: append, never renumber."""
 
-    HEAD = 0
+    STATE = 0
     FILTER = 1
     PACKET_IDS = 2
     WILL = 3
@@ -120,8 +120,8 @@ class Will(msgspec.Struct, array_like=True, frozen=True):
     actor: Actor
 
 
-class Head(msgspec.Struct, array_like=True, frozen=True):
-    """A HEAD row: the state of a session without its filters, packet ids and wills."""
+class MqttSessionState(msgspec.Struct, array_like=True, frozen=True):
+    """A STATE row: all that a session has except its filters, packet ids and wills."""
 
     holder: Holder | None  # None: the client is offline
     expiry_s: int

@@ -20,9 +20,10 @@ Each change is a `_Step`, with three stages:
 
 Every request can be repeated.
 
-The *head* of a session is its state without filters, packet ids and wills (session_rows.py). It
-names the *holder*, the connection that has the session. Each Open gets a *stamp*, a fencing token:
-when the brokers learn it, they end the connections of this session that have a lower one.
+The *state* of a session is all that it has except its filters, packet ids and wills
+(session_rows.py). It names the *holder*, the connection that has the session. Each Open gets a
+*stamp*, a fencing token: when the brokers learn it, they end the connections of this session that
+have a lower one.
 """
 
 from __future__ import annotations
@@ -58,9 +59,9 @@ from broker_node.protocols.mqtt.sessions.session_rows import (
     Change,
     Check,
     End,
-    Head,
     Holder,
     Kind,
+    MqttSessionState,
     Open,
     PacketIds,
     Process,
@@ -94,7 +95,7 @@ def _size_of(patterns: Iterable[str]) -> int:
 
 @dataclass(slots=True, eq=False)
 class _Session:
-    head: Head
+    state: MqttSessionState
     filters: dict[str, Filter] = field(default_factory=dict)
     timer: Timer | None = None  # for its expiry, or to abandon the connection of a lost process
     filter_bytes: int = 0
@@ -118,8 +119,8 @@ class SlotSessions:
     """The sessions of a slot, or outside a cluster of all slots.
 
     `_sessions` includes the staged changes. A connection without a queue and without a will has no
-    entry. `holders`, the counters and the timers follow from the heads, so a head changes only in
-    `_save_head`, between `_forget` and `_add`.
+    entry. `holders`, the counters and the timers follow from the states, so a state changes only in
+    `_save_state`, between `_forget` and `_add`.
     """
 
     def __init__(self, partition: Partition, host: SessionHost, slot: int) -> None:
@@ -134,7 +135,7 @@ class SlotSessions:
         self._commit = partition.durable.commit
         self._rows = Rows(partition, slot)
         self._wills = Wills(partition, host, self._rows)
-        self._queues = Queues(partition, host, self._head_of)
+        self._queues = Queues(partition, host, self._state_of)
         self._sessions: dict[bytes, _Session] = {}
         self._is_closed = False
         self.is_loaded = False  # until then, the brokers repeat their requests
@@ -186,15 +187,15 @@ class SlotSessions:
         if session is None:
             return {}
         details = {} if queue is None else details_of(queue, session.filters, clock)
-        return summary_of(session.head, session.filters, clock) | details
+        return summary_of(session.state, session.filters, clock) | details
 
     def state_of(self, tenant: OwningTenant) -> TenantItems:
         """List the sessions of a tenant, and then its wills, which can outlast their sessions."""
         if not self.is_loaded:
             raise _moved_error()
         for address in list(self._sessions):
-            head = self._head_of(address)
-            is_owned = head is not None and tenant.has_user(head.author)
+            state = self._state_of(address)
+            is_owned = state is not None and tenant.has_user(state.author)
             yield TenantItem("sessions", partial(self._remove, address)) if is_owned else None
         yield from self._wills.state_of(tenant)
 
@@ -245,8 +246,8 @@ class SlotSessions:
 
     def _read(self, found: dict[bytes, _Session], only: bytes = b"") -> Iterator[int]:
         """Read all sessions into `found`, or that at the address `only`. Yield 1 for each row."""
-        for address, _, head in self._rows.read(Kind.HEAD, Head, only):
-            found[address] = _Session(head)
+        for address, _, state in self._rows.read(Kind.STATE, MqttSessionState, only):
+            found[address] = _Session(state)
             yield 1
         for address, _, wanted in self._rows.read(Kind.FILTER, Filter, only):
             if (session := found.get(address)) is not None:
@@ -254,12 +255,12 @@ class SlotSessions:
                 session.filter_bytes += _size_of([wanted.pattern])
             yield 1
 
-    def _head_of(self, address: bytes) -> Head | None:
+    def _state_of(self, address: bytes) -> MqttSessionState | None:
         session = self._sessions.get(address)
-        return None if session is None else session.head
+        return None if session is None else session.state
 
     def _is_held_by(self, address: bytes, holder: Holder) -> bool:
-        return address in self._sessions and self._sessions[address].head.holder == holder
+        return address in self._sessions and self._sessions[address].state.holder == holder
 
     def _add(self, address: bytes, session: _Session, wait_s: float) -> None:
         """Keep a session in memory, and start its timer if its connection has ended.
@@ -267,14 +268,14 @@ class SlotSessions:
         The session does not end before `wait_s` has passed.
         """
         self._sessions[address] = session
-        head = session.head
+        state = session.state
         self._count(session, 1)
         self.is_used = True
         clock = self._partition.clock
         timers = self._partition.timers
-        holder = head.holder
+        holder = state.holder
         if holder is None:
-            wait_s = max(wait_s, head.expiry_s + (head.left_ms - clock.wall_ms()) / 1000)
+            wait_s = max(wait_s, state.expiry_s + (state.left_ms - clock.wall_ms()) / 1000)
             session.timer = timers.at(clock.monotonic_s() + wait_s, self._expire, address)
             return
         self.holders.setdefault(holder.broker_process, {})[address] = None
@@ -291,7 +292,7 @@ class SlotSessions:
         self._count(session, -1)
         if session.timer is not None:
             session.timer.cancel()
-        if (holder := session.head.holder) is not None:
+        if (holder := session.state.holder) is not None:
             process = holder.broker_process
             del self.holders[process][address]
             if not self.holders[process]:
@@ -300,21 +301,21 @@ class SlotSessions:
 
     def _count(self, session: _Session, sign: int) -> None:
         """Add a session to the counters (`sign` is 1), or subtract it (-1)."""
-        head = session.head
-        if head.has_queue:
+        state = session.state
+        if state.has_queue:
             self.stored += sign
-        if head.holder is None:
+        if state.holder is None:
             self.offline += sign
-        self._host.filter_bytes.add(head.account, sign * (session.filter_bytes + head.will_bytes))
+        self._host.filter_bytes.add(state.account, sign * (session.filter_bytes + state.will_bytes))
 
     def _count_filters(self, session: _Session, size_bytes: int) -> None:
         session.filter_bytes += size_bytes
-        self._host.filter_bytes.add(session.head.account, size_bytes)
+        self._host.filter_bytes.add(session.state.account, size_bytes)
 
-    def _save_head(self, address: bytes, head: Head) -> None:
-        self._rows.put(Kind.HEAD, address, head)
-        session = self._forget(address) or _Session(head)
-        session.head = head
+    def _save_state(self, address: bytes, state: MqttSessionState) -> None:
+        self._rows.put(Kind.STATE, address, state)
+        session = self._forget(address) or _Session(state)
+        session.state = state
         self._add(address, session, 0.0)
 
     # --- Connecting -------------------------------------------------------------------------------
@@ -324,7 +325,7 @@ class SlotSessions:
         address = request.address
         stamp = self._host.next_version(self._slot)
         step = _Step(address, done, stamp=stamp)
-        old = self._head_of(address)
+        old = self._state_of(address)
         queue = self._partition.mailboxes.lookup_hidden(address)
         step.waits_for_brokers = old is not None and old.holder is not None
         # A repeated Open finds its own connection as the holder, and must not end its session.
@@ -364,7 +365,7 @@ class SlotSessions:
         return Result(
             stamp=stamp,
             queue_id=queue.id,
-            has_existed=session.head.has_existed,
+            has_existed=session.state.has_existed,
             filters=tuple(session.filters.values()),
             last_id=queue.last_id if queue.messages else 0,
             stop_reason=self._queues.stop_reason(address),
@@ -375,8 +376,8 @@ class SlotSessions:
 
         Only a will without a delay is published.
         """
-        head = self._sessions[address].head
-        self._leave_will(address, head, is_published=head.will_delay_s == 0, delay_s=0)
+        state = self._sessions[address].state
+        self._leave_will(address, state, is_published=state.will_delay_s == 0, delay_s=0)
         self._wills.end_delays(address, is_published=False)
 
     def _begin(self, request: Open, queue: Mailbox | None) -> Mailbox | None:
@@ -389,7 +390,7 @@ class SlotSessions:
         has_existed = queue is not None
         account = request.account.name if queue is None else queue.definition.account
         will_bytes = 0 if will is None else len(msgspec.msgpack.encode(will.packet))
-        former_will_bytes = self._sessions[address].head.will_bytes if has_existed else 0
+        former_will_bytes = self._sessions[address].state.will_bytes if has_existed else 0
         added_bytes = will_bytes - former_will_bytes
         if added_bytes > 0 and not self._host.filter_bytes.has_capacity(account, added_bytes):
             raise error(
@@ -409,7 +410,7 @@ class SlotSessions:
             self._rows.put(Kind.WILL, address, will, request.holder.key)
             delay_s = will.packet.properties.will_delay_s or 0
         if will is not None or queue is not None:
-            head = Head(
+            state = MqttSessionState(
                 holder=request.holder,
                 expiry_s=request.expiry_s,
                 has_queue=queue is not None,
@@ -421,7 +422,7 @@ class SlotSessions:
                 client_id=request.client_id,
                 will_bytes=will_bytes,
             )
-            self._save_head(address, head)
+            self._save_state(address, state)
         return queue
 
     # --- Changing ---------------------------------------------------------------------------------
@@ -451,7 +452,7 @@ class SlotSessions:
     ) -> None:
         """Stage new and removed filters of a session. Raises an Mq9Error before any change."""
         shares = self._host.filter_bytes
-        account = session.head.account
+        account = session.state.account
         added_bytes = 0
         for pattern, wanted in filters.items():
             if wanted is not None and pattern not in session.filters:
@@ -484,29 +485,31 @@ class SlotSessions:
     def _leave(self, step: _Step, end: End) -> None:
         """Take a session offline after the end of its connection, or end it if its expiry is 0."""
         address = step.address
-        head = self._sessions[address].head
-        expiry_s = end.expiry_s if head.has_queue else 0
-        delay_s = min(head.will_delay_s or 0, expiry_s)
-        self._leave_will(address, head, is_published=end.keeps_will, delay_s=delay_s)
-        will_bytes = head.will_bytes if end.keeps_will and head.will_delay_s else 0
-        self._save_offline(address, replace(head, expiry_s=expiry_s, will_bytes=will_bytes))
+        state = self._sessions[address].state
+        expiry_s = end.expiry_s if state.has_queue else 0
+        delay_s = min(state.will_delay_s or 0, expiry_s)
+        self._leave_will(address, state, is_published=end.keeps_will, delay_s=delay_s)
+        will_bytes = state.will_bytes if end.keeps_will and state.will_delay_s else 0
+        self._save_offline(address, replace(state, expiry_s=expiry_s, will_bytes=will_bytes))
         if not expiry_s:
             self._end(step)
 
-    def _save_offline(self, address: bytes, head: Head) -> None:
-        self._save_head(
+    def _save_offline(self, address: bytes, state: MqttSessionState) -> None:
+        self._save_state(
             address,
-            replace(head, holder=None, will_delay_s=None, left_ms=self._partition.clock.wall_ms()),
+            replace(state, holder=None, will_delay_s=None, left_ms=self._partition.clock.wall_ms()),
         )
 
-    def _leave_will(self, address: bytes, head: Head, *, is_published: bool, delay_s: int) -> None:
+    def _leave_will(
+        self, address: bytes, state: MqttSessionState, *, is_published: bool, delay_s: int
+    ) -> None:
         """Schedule or discard the will of the session's connection, if it has one."""
-        if head.holder is None or head.will_delay_s is None:
+        if state.holder is None or state.will_delay_s is None:
             return
         if is_published:
-            self._wills.schedule(address, head.holder.key, delay_s)
+            self._wills.schedule(address, state.holder.key, delay_s)
         else:
-            self._wills.discard(address, head.holder.key)
+            self._wills.discard(address, state.holder.key)
 
     def _end(self, step: _Step) -> None:
         """Remove the session, if there is one, and publish its wills.
@@ -519,7 +522,7 @@ class SlotSessions:
         queue = mailboxes.lookup_hidden(address)
         session = self._sessions.get(address)
         if session is not None:
-            self._leave_will(address, session.head, is_published=True, delay_s=0)
+            self._leave_will(address, session.state, is_published=True, delay_s=0)
             self._wills.end_delays(address, is_published=True)
             step.ended_patterns = next(portions(session.filters), [])
             already_waits = step.waits_for_brokers  # `_change_filters` overwrites it
@@ -527,17 +530,17 @@ class SlotSessions:
             step.waits_for_brokers |= already_waits
             self._rows.delete(Kind.PACKET_IDS, address)
             if session.filters:
-                self._save_offline(address, replace(session.head, expiry_s=0, has_queue=False))
+                self._save_offline(address, replace(session.state, expiry_s=0, has_queue=False))
             else:
                 self._forget(address)
-                self._rows.delete(Kind.HEAD, address)
+                self._rows.delete(Kind.STATE, address)
         if queue is not None:
             mailboxes.retire(queue)
 
     def _stage(self, address: bytes, change: Callable[[_Step], None]) -> None:
         """Stage a change that no client has asked for. It ends the session's connection, if any."""
         step = _Step(address)
-        if self._sessions[address].head.holder is not None:
+        if self._sessions[address].state.holder is not None:
             step.stamp = self._host.next_version(self._slot)
         with self._commit.atomic():
             change(step)
@@ -551,7 +554,7 @@ class SlotSessions:
 
     def _abandon(self, address: bytes) -> int:
         """End a connection whose broker process is lost, and return the amount of work."""
-        end = End(keeps_will=True, expiry_s=self._sessions[address].head.expiry_s)
+        end = End(keeps_will=True, expiry_s=self._sessions[address].state.expiry_s)
         self._stage(address, partial(self._leave, end=end))
         return _SESSION_WORK
 
@@ -570,8 +573,8 @@ class SlotSessions:
         if not self.is_loaded and mailbox.address not in self._sessions:
             self._removed.append(mailbox)
             return
-        head = self._head_of(mailbox.address)
-        if head is not None and head.has_queue:
+        state = self._state_of(mailbox.address)
+        if state is not None and state.has_queue:
             self._stage(mailbox.address, self._end)
 
     # --- After the commit -------------------------------------------------------------------------

@@ -270,15 +270,15 @@ class Parser:
         for index, byte in enumerate(data[first + 1 : first + 1 + VARINT_BYTES_MAX]):
             size |= (byte & 0x7F) << 7 * index
             if byte < 0x80:
-                head_size = index + 2  # the first byte, and those of the length
-                whole = head_size + size
+                fixed_header_size = index + 2  # the first byte, and those of the length
+                whole = fixed_header_size + size
                 bytes_max = self._bytes_max if self.version else MQTT_CONNECT_BYTES_MAX
                 if whole > bytes_max:
                     raise MqttError(
                         Reason.PACKET_TOO_LARGE,
                         f"a packet has {whole} bytes, and may have {bytes_max}",
                     )
-                return first + head_size, first + whole
+                return first + fixed_header_size, first + whole
         if len(data) > first + VARINT_BYTES_MAX:
             raise malformed("a length has more than four bytes")
         return len(data) + 1, len(data) + 1
@@ -437,16 +437,16 @@ def encode(packet: Outgoing, version: int) -> bytes:
             return (_ACK_BYTES[packet.kind] << 24 | 2 << 16 | packet.packet_id).to_bytes(4)
     if isinstance(packet, Publish):
         topic = packet.topic.encode()
-        head = len(topic).to_bytes(2) + topic
+        variable_header = len(topic).to_bytes(2) + topic
         if packet.qos:
-            head += packet.packet_id.to_bytes(2)
+            variable_header += packet.packet_id.to_bytes(2)
         if is_v5:
-            head += write_properties(packet.properties)
+            variable_header += write_properties(packet.properties)
         first = _PUBLISH | packet.qos << 1 | packet.retain
         if packet.is_duplicate and packet.qos:
             first |= _DUPLICATE
-        length = write_varint(len(head) + len(packet.payload))
-        return b"".join((write_byte(first), length, head, packet.payload))
+        length = write_varint(len(variable_header) + len(packet.payload))
+        return b"".join((write_byte(first), length, variable_header, packet.payload))
     if isinstance(packet, Disconnect) and not is_v5:
         return b""
     first, body = _parts_v5(packet) if is_v5 else _parts_v3(packet)

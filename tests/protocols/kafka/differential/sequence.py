@@ -9,7 +9,7 @@ import gzip
 import random
 from dataclasses import dataclass, field
 
-from broker_node.protocols.kafka.batches import HEAD_BYTES, parse_batch, records_of
+from broker_node.protocols.kafka.batches import HEADER_BYTES, parse_batch, records_of
 from broker_node.protocols.kafka.codec import Input, decode
 from broker_node.protocols.kafka.messages import (
     ErrorCode,
@@ -124,7 +124,9 @@ class Sequence:
             return self._send(batch_of(records))
         return self._send(
             batch_of(
-                records, attributes=GZIP, content=gzip.compress(encode_batch(records)[HEAD_BYTES:])
+                records,
+                attributes=GZIP,
+                content=gzip.compress(encode_batch(records)[HEADER_BYTES:]),
             )
         )
 
@@ -161,9 +163,9 @@ class Sequence:
         return self._send(batch[:-1] + bytes([batch[-1] ^ 1]))
 
     def incomplete(self, _: Producer) -> str:
-        """The head counts more records than the batch has."""
+        """The header counts more records than the batch has."""
         records = self._records(2)
-        return self._send(batch_of(records, content=encode_batch(records[:1])[HEAD_BYTES:]))
+        return self._send(batch_of(records, content=encode_batch(records[:1])[HEADER_BYTES:]))
 
     def elsewhere(self, producer: Producer) -> str:
         return self._send(self._batch(producer, self._records()), partition=1)
