@@ -236,9 +236,23 @@ def test_moved_agent_makes_the_page_partial(nodes: DiscoveryCluster) -> None:
     first = nodes["a"].names(limit=6)
     moved = next(name for name in nodes["a"].names(limit=12) if name not in first)
     nodes.leader(moved).registry.unload_shard([nodes["a"].coordinator.slot_of(moved)])
-    reply = nodes["a"].discover(limit=6, page=2)  # from the kept ranking
+    reply = nodes.late(nodes["a"].send_discover({"limit": 6, "page": 2}))  # from the kept ranking
     assert moved not in names(reply)
     assert reply["partial"] is True
+
+
+def test_page_waits_for_the_new_leader_of_a_ranked_agent(nodes: DiscoveryCluster) -> None:
+    nodes.register_all(orchard(12))
+    first = nodes["a"].names(limit=6)
+    moved = next(name for name in nodes["a"].names(limit=12) if name not in first)
+    registry, slot = nodes.leader(moved).registry, nodes["a"].coordinator.slot_of(moved)
+    registry.unload_shard([slot])
+    replies = nodes["a"].send_discover({"limit": 6, "page": 2})
+    nodes.run_until_retry()
+    registry.load_shard([slot])
+    reply = nodes.after(0.1, replies)
+    assert moved in names(reply)
+    assert "partial" not in reply
 
 
 def test_closing_broker_replies_to_waiting_queries(nodes: DiscoveryCluster) -> None:

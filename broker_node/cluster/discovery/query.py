@@ -331,6 +331,7 @@ class PageLoader:
     def _on_items(
         self, groups: Sequence[tuple[tuple[str, bool], list[tuple[str, float]]]], replies: Replies
     ) -> None:
+        moved: list[str] = []  # These agents exist, but their slots have moved since the ranking.
         for ((_, brief), hits), reply in zip(groups, replies, strict=True):
             if (
                 reply is None
@@ -344,8 +345,13 @@ class PageLoader:
             slots = unpack_slots(reply.slots)
             for (name, _), item, size in zip(hits, reply.items, reply.sizes, strict=False):
                 if not item and self._coordinator.slot_of(name) not in slots:
-                    # the agent exists, but its slot has moved since it was ranked
-                    self._lost.add(name)
+                    moved.append(name)
                 else:
                     loaded[name] = Item(item if reply.knows_sight else _unverified(item), size)
+        coordinator = self._coordinator
+        is_late = coordinator.is_closed or coordinator.clock.monotonic_s() >= self._deadline_s
+        if moved and not is_late:
+            coordinator.retry_later(self.load)  # By then, their new leader may have loaded them.
+            return
+        self._lost.update(moved)
         self.load()
