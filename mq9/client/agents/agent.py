@@ -144,7 +144,8 @@ class Agent:
         self.address = AgentAddress(mailbox)
         self._instance.address = public_address(mailbox)
         # With access control, a request without the token is forbidden, and no key is tried.
-        is_derivable = self._has_default_key and not self._client.needs_credentials
+        has_access_control = self._client.channel.connection.needs_credentials
+        is_derivable = self._has_default_key and not has_access_control
         self._client.agent_records.add(self.name, mailbox, is_derivable=is_derivable)
         headers = await self._declarations.headers(self._client)
         card, lease_id = {**self._identity, **self._card, "mailbox": mailbox}, heartbeats.lease_id
