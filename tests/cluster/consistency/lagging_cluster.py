@@ -56,6 +56,10 @@ class LaggingLeader(StubLeader):
     def has_capacity(self) -> bool:
         return True
 
+    def is_busy(self) -> bool:
+        """Unlike a real leader, it also holds small changes, so that the checker meets many."""
+        return len(self.pending) >= 3
+
     def _within(self, seconds: float, step: Callable[[], None]) -> None:
         delay_s = self._cluster.random.uniform(0, seconds)
         self._cluster.loop.call_later(delay_s, lambda: self.commit.is_ended or step())
@@ -84,6 +88,8 @@ class LaggingLeader(StubLeader):
 
     def commit_oldest(self) -> None:
         complete(self.pending.popleft().waiting, None)
+        if not self.pending:
+            self.commit.release()
 
     def _on_stalled(self) -> None:
         """The entry stays pending until `close`."""
