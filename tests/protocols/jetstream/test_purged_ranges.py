@@ -14,6 +14,7 @@ from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.storage.interface import Table
 from broker_node.storage.verify import verify_directory
 from mq9.common.config.features import PURGED_RANGES
+from mq9.common.config.limits import STREAM_REMOVED_ROWS, STREAM_STEP_ROWS
 from mq9.testing.broker import InProcessBroker
 from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
 from tests.protocols.jetstream.brokers import Brokers
@@ -139,7 +140,9 @@ def test_a_lower_age_and_a_rollup_hide_their_messages(js: JsClient) -> None:
     js.broker.advance(0.1)
     assert state(js) == (1501, 1500 * BYTES, {"s.a": 1500})
     js.put("s.b", b"", {"Nats-Rollup": "all"})
-    assert (state(js)[2], rows(js.broker, Table.MESSAGE)) == ({"s.b": 1}, 2001)
+    # One step of aging and one of deleting have removed rows. The others are only hidden.
+    rows_left = 3001 - STREAM_STEP_ROWS - STREAM_REMOVED_ROWS
+    assert (state(js)[2], rows(js.broker, Table.MESSAGE)) == ({"s.b": 1}, rows_left)
 
 
 @pytest.mark.slow
