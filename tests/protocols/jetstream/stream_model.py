@@ -19,7 +19,7 @@ from mq9.errors import error
 from mq9.nats.frames import Publish
 from mq9.nats.subjects import matches
 from mq9.testing.broker import InProcessBroker
-from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
+from mq9.testing.work import ATOMIC_CALLS_MAX, WorkCounter
 from tests.protocols.jetstream.clients import JsClient, Message
 
 SUBJECTS = [f"s.{first}.{second}" for first in ("a", "ab", "b", "c") for second in "vwxyz"]
@@ -204,7 +204,9 @@ class Run:
         self.store.fails = fails = fails and self.model.last > before.last
         with WorkCounter(self.broker.loop) as work:
             self.broker.loop.run()
-        assert work.most <= TURN_CALLS_MAX
+        assert (
+            work.most <= ATOMIC_CALLS_MAX
+        )  # A burst and the messages that it removes are one step.
         if fails:
             self.model = before
             assert all(
