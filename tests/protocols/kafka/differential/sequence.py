@@ -158,7 +158,7 @@ class Sequence:
             self._batch(producer, [*first, Record(len(first), 0, None, bytes(2 * BYTES_MAX))])
         )
 
-    def corrupted(self, producer: Producer) -> str:
+    def damaged(self, producer: Producer) -> str:
         batch = self._batch(producer, self._records())
         return self._send(batch[:-1] + bytes([batch[-1] ^ 1]))
 
