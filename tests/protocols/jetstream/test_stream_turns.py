@@ -121,7 +121,7 @@ def test_the_largest_batch_in_a_chain_of_streams(boss: JsClient) -> None:
         boss.api("STREAM.INFO.b")["state"]["last_seq"]
         == DIRECT_SUBJECTS_MAX + STREAM_BATCH_MESSAGES_MAX
     )
-    with short_turns(boss):
+    with short_turns(boss, ATOMIC_CALLS_MAX):
         replies = boss.request(
             "$JS.API.DIRECT.GET.b",
             {"multi_last": [f"b.{each}" for each in range(DIRECT_SUBJECTS_MAX)]},
