@@ -299,8 +299,10 @@ class Discovery:
             items[agent] = encode_item(view, now_ms, brief=free_bytes < 0)
             yield cost
         shown = [item for agent, item in items.items() if not agent.gone]
-        # Agents can stop matching between the steps. Later pages keep the total of their ranking.
-        dropped = len(page) - len(shown) if is_new else 0
+        # Agents can stop matching between the steps. If a page follows, the total stays that of the
+        # ranking, because clients compute the number of pages from it.
+        is_last_page = ranking.total <= params.depth
+        dropped = len(page) - len(shown) if is_new and is_last_page else 0
         return discover_reply(
             shown,
             total=ranking.total - dropped,

@@ -308,6 +308,17 @@ def test_total_omits_the_agents_that_the_page_has_lost(fleet: Fleet) -> None:
 
 
 @pytest.mark.slow
+def test_total_keeps_its_ranking_if_a_page_follows(fleet: Fleet) -> None:
+    table, newest = fleet.registry.table, NAMES[::-1]
+    subject = fleet.client.publish("AGENT.DISCOVER", {"limit": 1000})
+    for _ in range(10):  # The ranking is complete, and the page is not.
+        fleet.loop.turn()
+    table.remove(table.by_name[newest[999]])
+    reply = fleet.reply(subject)
+    assert (reply["total"], len(reply["agents"])) == (CARDS, 999)
+
+
+@pytest.mark.slow
 def test_filter_never_shows_a_new_card_without_the_tag(fleet: Fleet) -> None:
     is_searched = threading.Event()
     indexer = fleet.registry.background.indexer
