@@ -148,8 +148,7 @@ class Parser:
         """
         position = 0
         # The greeting of AMQP has no line end, so the parser would wait for one in vain.
-        is_first_input = not self._connected and not self._line
-        if is_first_input and data.startswith(b"AMQP"):
+        if not self._connected and (self._line[:4] + data[:4]).startswith(b"AMQP"):
             raise ProtocolError(WRONG_PORT)
         if not self._connected or self._line:
             position = yield from self._parse_line(data, 0)

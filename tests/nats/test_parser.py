@@ -116,7 +116,10 @@ def test_first_frame_must_be_connect(data: bytes) -> None:
 
 
 def test_greeting_of_amqp_gets_advice() -> None:
-    assert "--amqp-port" in str(read([b"AMQP\0\0\x09\x01"])[1])
+    greeting = b"AMQP\0\0\x09\x01"
+    for cut_at in range(1, len(greeting)):
+        assert "--amqp-port" in str(read([greeting[:cut_at], greeting[cut_at:]])[1])
+    assert "--amqp-port" in str(read([greeting])[1])
 
 
 def test_payload_before_connect_is_not_buffered() -> None:
