@@ -88,7 +88,16 @@ def test_stalled_socket_is_closed_at_the_write_deadline(host: Host, any_loop: An
         sender.flush()
     hosted.pass_time(4)
     assert hosted.on_loop(lambda: len(manager.sessions)) == 2
-    hosted.pass_time(2)
+    # The kernel can still fill the client's buffer or enlarge its own. That is progress, and
+    # restarts the deadline.
+    for _ in range(100):
+        sender.send(BLOCK * 100)
+        sender.flush()
+        stalled = hosted.on_loop(lambda: list(manager.stalled))
+        hosted.pass_time(1)
+        if hosted.on_loop(lambda: manager.traffic.write_timeouts):
+            break
+    assert hosted.clock.monotonic_s() - stalled[0]._progress_s == pytest.approx(5)
     _wait_until(hosted, lambda: len(manager.sessions) == 1, sender)
     assert hosted.on_loop(
         lambda: (manager.traffic.write_timeouts, manager.traffic.slow_consumers)
