@@ -23,9 +23,11 @@ import signal
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import hypothesis
 import pytest
+from hypothesis.internal.conjecture import providers
 
 from mq9.testing.broker import InProcessBroker
 from tests.cluster.cluster_server import SERVER_FIXTURES, ClusterServer, skip_reason
@@ -61,6 +63,10 @@ hypothesis.settings.register_profile(
     print_blob=True,
 )
 hypothesis.settings.load_profile("mq9")
+if hypothesis.settings().derandomize:
+    # Hypothesis also draws the constants in the source of all imported modules. The examples of a test would then depend on
+    # the tests before it in its process. There is no setting for this.
+    mock.patch.object(providers, "_get_local_constants", providers.Constants).start()
 
 # With the default of 700 new objects, garbage collections take a fifth of the time of imports, and a tenth in tests.
 gc.set_threshold(20_000, 5, 5)
