@@ -63,11 +63,11 @@ async def test_untyped_fraction_is_a_plain_float(kind: Any) -> None:
 
 
 @pytest.mark.parametrize("option", ["MQ9_EXACT_NUMBERS", "MQ9_EXACT_FRACTIONS"])
-@pytest.mark.parametrize("number", [THIRD, "-1000000000000000.01"])
+@pytest.mark.parametrize(("value", "number"), [("1", THIRD), ("True", "-1000000000000000.01")])
 async def test_digits_stay_on_request(
-    option: str, number: str, monkeypatch: pytest.MonkeyPatch
+    option: str, value: str, number: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv(option, "1")
+    monkeypatch.setenv(option, value)
 
     assert list(map(str, await received_as(None, number))) == [number] * 4
 

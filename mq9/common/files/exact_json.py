@@ -75,14 +75,18 @@ def keeping_all_digits() -> Iterator[None]:
         _keeps_all_digits.reset(token)
 
 
+def _is_on(variable: str) -> bool:
+    return os.environ.get(variable, "").lower() in ("1", "true", "yes", "on")
+
+
 def must_be_exact() -> bool:
     """Whether the program prefers a `LongFloat`, or an error, to a float that changes a number."""
-    return os.environ.get("MQ9_EXACT_NUMBERS") == "1"
+    return _is_on("MQ9_EXACT_NUMBERS")
 
 
 def _number_for_program(number: LongFloat) -> float:
-    is_requested = os.environ.get("MQ9_EXACT_FRACTIONS", "").lower() in ("1", "true", "yes", "on")
-    return number if is_requested or must_be_exact() or _keeps_all_digits.get() else float(number)
+    is_requested = _is_on("MQ9_EXACT_FRACTIONS") or must_be_exact()
+    return number if is_requested or _keeps_all_digits.get() else float(number)
 
 
 def parse_for_program(text: str) -> float:
