@@ -23,7 +23,6 @@ import signal
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import hypothesis
 import pytest
@@ -66,7 +65,8 @@ hypothesis.settings.load_profile("mq9")
 if hypothesis.settings().derandomize:
     # Hypothesis also draws the constants in the source of all imported modules. The examples of a test would then depend on
     # the tests before it in its process. There is no setting for this.
-    mock.patch.object(providers, "_get_local_constants", providers.Constants).start()
+    assert hasattr(providers, "_get_local_constants"), "Hypothesis has renamed this function"
+    providers._get_local_constants = providers.Constants
 
 # With the default of 700 new objects, garbage collections take a fifth of the time of imports, and a tenth in tests.
 gc.set_threshold(20_000, 5, 5)
