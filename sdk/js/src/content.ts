@@ -256,7 +256,7 @@ export async function loadContent(
   return data;
 }
 
-/** Write a temporary file, and rename it. So the path never has a part of the content, or damaged content. */
+/** Write a temporary file, and rename it. So the path never has a part of the content, or corrupt content. */
 export async function saveContent(
   content: Content,
   path: string,

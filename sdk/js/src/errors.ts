@@ -91,7 +91,7 @@ export class RequestTimeout extends UnavailableError {
   override name = "RequestTimeout";
 }
 
-/** The store of the broker failed, or content is damaged. */
+/** The store of the broker failed, or content is corrupt. */
 export class StorageError extends Mq9Error {
   override name = "StorageError";
 }

@@ -111,7 +111,7 @@ export function referenceIn(value: unknown): Reference {
   const hasNumbers =
     Number.isSafeInteger(size) && size >= 0 && Number.isSafeInteger(parts) && parts >= 1;
   if (!hasTexts || !hasNumbers || !ID.test(id) || (key && !KEY.test(key)))
-    throw damaged("its reference is invalid");
+    throw corrupted("its reference is invalid");
   return { id, mailbox, size, parts, sha256, type, key, name, media_type };
 }
 
@@ -241,7 +241,7 @@ export class Objects {
     if (!isObject && !isFile) return;
     const reference = parseReference(message.payload);
     const chunks = () => {
-      throw damaged("its reference is invalid");
+      throw corrupted("its reference is invalid");
     };
     message.setObject(
       reference ? this.content(reference) : { size: message.payload.length, chunks },
@@ -355,14 +355,14 @@ async function* download(
     const part = key ? await decrypt(key, number, stored) : stored;
     size += part.length;
     if (size > reference.size)
-      throw damaged(`it has more than the ${reference.size} bytes of its reference`);
+      throw corrupted(`it has more than the ${reference.size} bytes of its reference`);
     hash.update(part);
     if (part.length) yield part;
   }
   if (size < reference.size)
-    throw damaged(`it has ${size} bytes, and its reference says ${reference.size}`);
+    throw corrupted(`it has ${size} bytes, and its reference says ${reference.size}`);
   if (bytesToHex(hash.digest()) !== reference.sha256)
-    throw damaged("its SHA-256 differs from that of its reference");
+    throw corrupted("its SHA-256 differs from that of its reference");
 }
 
 async function decrypt(
@@ -373,7 +373,7 @@ async function decrypt(
   try {
     return new Uint8Array(await crypto.subtle.decrypt(cipherOf(number), key, stored));
   } catch {
-    throw damaged(`part ${number} is altered`);
+    throw corrupted(`part ${number} is altered`);
   }
 }
 
@@ -390,6 +390,6 @@ function handled<T>(request: Promise<T>): Promise<T> {
   return request;
 }
 
-function damaged(reason: string): StorageError {
+function corrupted(reason: string): StorageError {
   return new StorageError("DATA_DAMAGED", `the content is damaged: ${reason}`);
 }

@@ -166,14 +166,14 @@ final class Download extends InputStream {
         digest.update(next);
         boolean isLast = ++received == reference.parts();
         if (size > reference.size() || isLast && size < reference.size()) {
-            throw ObjectReference.damaged(
+            throw ObjectReference.corrupted(
                     "it does not have the " + reference.size() + " bytes of its reference");
         }
         if (isLast
                 && !HexFormat.of()
                         .formatHex(digest.digest())
                         .equalsIgnoreCase(reference.sha256())) {
-            throw ObjectReference.damaged("it does not have the SHA-256 of its reference");
+            throw ObjectReference.corrupted("it does not have the SHA-256 of its reference");
         }
         return next;
     }
@@ -186,7 +186,7 @@ final class Download extends InputStream {
         try {
             data = Base64.getDecoder().decode(reply.text("data"));
         } catch (IllegalArgumentException notBase64) {
-            throw ObjectReference.damaged("part " + number + " is not base64");
+            throw ObjectReference.corrupted("part " + number + " is not base64");
         }
         return reference.key() == null
                 ? data

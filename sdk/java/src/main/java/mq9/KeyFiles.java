@@ -137,7 +137,7 @@ final class KeyFiles {
             return new SealKey(
                     parts.group(1),
                     Base64.getUrlDecoder().decode(parts.group(2).substring(prefix.length())));
-        } catch (GeneralSecurityException damaged) {
+        } catch (GeneralSecurityException corruption) {
             throw Mq9Exception.invalidRequest(place + " has a damaged key");
         }
     }

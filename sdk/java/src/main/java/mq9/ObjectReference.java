@@ -44,7 +44,7 @@ record ObjectReference(
         try {
             return from(Json.parseUtf8(payload));
         } catch (IllegalArgumentException notJson) {
-            throw damaged("its reference is invalid");
+            throw corrupted("its reference is invalid");
         }
     }
 
@@ -75,7 +75,7 @@ record ObjectReference(
         } catch (IllegalArgumentException | Mq9Exception unknownForm) {
             // Its text could contain a part of the reference.
         }
-        throw damaged("its reference is invalid");
+        throw corrupted("its reference is invalid");
     }
 
     /** Whether a decoded value is a valid reference, and nothing else. */
@@ -119,7 +119,7 @@ record ObjectReference(
         }
     }
 
-    static Mq9Exception damaged(String reason) {
+    static Mq9Exception corrupted(String reason) {
         return new Mq9Exception.StorageError("DATA_DAMAGED", "the content is damaged: " + reason);
     }
 
@@ -128,14 +128,14 @@ record ObjectReference(
         byte[] nonce =
                 ByteBuffer.allocate(NONCE_BYTES).putLong(NONCE_BYTES - Long.BYTES, number).array();
         if (mode == Cipher.DECRYPT_MODE && part.length < TAG_BITS / Byte.SIZE) {
-            throw damaged("part " + number + " is altered");
+            throw corrupted("part " + number + " is altered");
         }
         try {
             Cipher cipher = Cipher.getInstance("AES/GCM/NoPadding");
             cipher.init(mode, new SecretKeySpec(key, "AES"), new GCMParameterSpec(TAG_BITS, nonce));
             return cipher.doFinal(part);
         } catch (AEADBadTagException altered) {
-            throw damaged("part " + number + " is altered");
+            throw corrupted("part " + number + " is altered");
         } catch (GeneralSecurityException missing) {
             throw new IllegalStateException(
                     "this Java runtime lacks an algorithm for sealed messages", missing);

@@ -614,7 +614,7 @@ public sealed class Task permits Subtask {
             try {
                 return Json.parseUtf8(content);
             } catch (IllegalArgumentException notJson) {
-                throw ObjectReference.damaged("it is not JSON");
+                throw ObjectReference.corrupted("it is not JSON");
             }
         }
         if (reference.type().equals("text") || type == String.class) {
