@@ -36,11 +36,11 @@ export class AckSender {
   #timer?: ReturnType<typeof setTimeout>; // for the next confirmation
   #mustConfirm = false;
 
-  /** `onRoom` is called when the consumer may fetch more messages. */
+  /** `onCapacity` is called when the consumer may fetch more messages. */
   constructor(
     private readonly client: CommandClient,
     private readonly inflight: InflightMessages,
-    private readonly onRoom: () => void,
+    private readonly onCapacity: () => void,
   ) {}
 
   /** Acknowledge a handled message. If the caller will `wait`, it needs a reply. Returns false if the message is lost. */
@@ -164,7 +164,7 @@ export class AckSender {
     for (const result of results) {
       if (result.status === "rejected") throw result.reason;
     }
-    this.onRoom();
+    this.onCapacity();
     return batches.length > 0;
   }
 

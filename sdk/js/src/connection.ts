@@ -464,7 +464,7 @@ export class Connection {
       const { headers: status, data } = await attempts.wait<Reply>((resolve, reject) => {
         this.#pending.set(token, { subject, resolve, reject, startMs: performance.now() });
         this.#watcher?.onRequest();
-        if (link.hasRoom) return write();
+        if (link.hasCapacity) return write();
         attempts.setBlocked(() => `the connection to ${this.where} has no room for the request`);
         link.writeInTurn(write);
       });

@@ -92,7 +92,7 @@ export class Consumer implements AsyncIterable<Message> {
   #current: Consumer = this; // has the message of the loop
   readonly #unhandled: Record<"release" | "retry", Returned[]> = { release: [], retry: [] }; // by outcome
   readonly #hasMessages = new Event(); // also set at the end, as is the next one
-  readonly #hasRoom = new Event();
+  readonly #hasCapacity = new Event();
   readonly #isCancelled = new Event();
   readonly #ended = new Event();
   readonly #fetching = new AbortController();
@@ -127,7 +127,7 @@ export class Consumer implements AsyncIterable<Message> {
     this.autoAck = options.autoAck ?? true;
     this.#groupName = options.groupName || GROUP_DEFAULT;
     this.#inflight = new InflightMessages(Math.min(numMsgs, FETCH_MESSAGES_MAX), concurrency);
-    this.#acks = new AckSender(client, this.#inflight, () => this.#hasRoom.set());
+    this.#acks = new AckSender(client, this.#inflight, () => this.#hasCapacity.set());
     if (work)
       this.#workers = new Workers(client, this, work, { ...options, groupName: this.#groupName });
     this.#options = { ...options, worker: this.#workers?.description };
@@ -229,7 +229,7 @@ export class Consumer implements AsyncIterable<Message> {
   #stopFetching(): void {
     this.#isStopping = true;
     this.#hasMessages.set();
-    this.#hasRoom.set();
+    this.#hasCapacity.set();
     this.#window?.wake();
     this.#pattern?.drain();
     this.#requestTurn();
@@ -286,8 +286,8 @@ export class Consumer implements AsyncIterable<Message> {
       const count = this.#inflight.fetchSize();
       if (!count) {
         // Wait until a worker takes a message, or until the buffered messages have waited too long.
-        this.#hasRoom.clear();
-        await this.#hasRoom.wait(this.#inflight.isBuffering ? STALLED_S * 1000 : undefined);
+        this.#hasCapacity.clear();
+        await this.#hasCapacity.wait(this.#inflight.isBuffering ? STALLED_S * 1000 : undefined);
         continue;
       }
       try {
@@ -303,8 +303,8 @@ export class Consumer implements AsyncIterable<Message> {
           return;
         }
         this.client.logger.warn(`consumer of ${this.mailAddress}: ${failure}; retrying`);
-        this.#hasRoom.clear();
-        await this.#hasRoom.wait(backoff.next());
+        this.#hasCapacity.clear();
+        await this.#hasCapacity.wait(backoff.next());
       }
     }
   }
@@ -454,8 +454,8 @@ export class Consumer implements AsyncIterable<Message> {
   }
 
   /** A message was taken or handled, so the consumer may be able to fetch, or its window may need another size. */
-  #onRoom(): void {
-    this.#hasRoom.set();
+  #onCapacity(): void {
+    this.#hasCapacity.set();
     this.#window?.check();
   }
 
@@ -518,7 +518,7 @@ export class Consumer implements AsyncIterable<Message> {
   async nextMessage(waits = true): Promise<Message | undefined> {
     while (!this.#isStopping) {
       const message = this.#inflight.next(nowS());
-      this.#onRoom();
+      this.#onCapacity();
       if (!message) {
         if (!waits) break;
         this.#hasMessages.clear();
@@ -537,7 +537,7 @@ export class Consumer implements AsyncIterable<Message> {
   /** See `InflightMessages.parents`. @internal */
   addParents(count: number): void {
     this.#inflight.parents += count;
-    this.#onRoom();
+    this.#onCapacity();
   }
 
   /** Make a message a dead letter, or let its task wait for a missing key. @internal */
@@ -560,7 +560,7 @@ export class Consumer implements AsyncIterable<Message> {
     if (this.#parent) this.#parent.processedCount += 1;
     if (this.autoAck) this.#scheduleAck(message);
     else if (!this.#inflight.isReplaced(message)) this.#inflight.onKept(message.msgId, nowS());
-    this.#onRoom();
+    this.#onCapacity();
   }
 
   /** The broker knows the outcome of a message: it needs no acknowledgement. @internal */
@@ -570,14 +570,14 @@ export class Consumer implements AsyncIterable<Message> {
     if (this.#inflight.isReplaced(message)) return;
     this.#inflight.onReturned(message.msgId, nowS());
     this.#inflight.onAcknowledged([message.msgId]);
-    this.#onRoom();
+    this.#onCapacity();
   }
 
   /** The program has stopped its work on a message. The broker may deliver it again. @internal */
   onDropped(message: Message): void {
     const fence = this.#onReturned(message);
     this.#window?.onDropped();
-    this.#onRoom();
+    this.#onCapacity();
     if (!fence || fence === message.fence) return;
     // The next attempt has arrived meanwhile, and no worker has got it.
     this.#unhandled.release.push({ fence, msgId: message.msgId });
@@ -588,7 +588,7 @@ export class Consumer implements AsyncIterable<Message> {
   onDeliveryPaused(): void {
     this.#unhandled.release.push(...this.#inflight.clearBuffer());
     void this.#returnUnhandled();
-    this.#onRoom();
+    this.#onCapacity();
   }
 
   /** Forget a message, unless a later attempt has it. Returns the fencing token of its lease. */
@@ -644,7 +644,7 @@ export class Consumer implements AsyncIterable<Message> {
     options: NackOptions & Pick<AckOptions, "outcome" | "traceback">,
   ): Promise<void> {
     const fence = this.#onReturned(message);
-    this.#onRoom();
+    this.#onCapacity();
     if (fence === undefined && (!message.fence || this.#ended.isSet)) return;
     try {
       // Without a lease, an earlier call may have failed.
@@ -660,7 +660,7 @@ export class Consumer implements AsyncIterable<Message> {
   /** Acknowledge the message, at once or with the next batch. Returns false if it is lost, or acknowledged already. */
   #scheduleAck(message: Message, needsReply = false): boolean {
     const isValid = this.#acks.add(message, needsReply);
-    this.#onRoom();
+    this.#onCapacity();
     return isValid;
   }
 }

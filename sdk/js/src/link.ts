@@ -114,7 +114,7 @@ export class Link implements SocketListener {
   }
 
   /** Whether a request can be written now: none waits before it, and few bytes are unsent. */
-  get hasRoom(): boolean {
+  get hasCapacity(): boolean {
     return !this.#waitingWrites.size && !this.#isFull;
   }
 
@@ -122,7 +122,7 @@ export class Link implements SocketListener {
     return this.#outputBytes + (this.socket?.unsentBytes() ?? 0) >= UNSENT_BYTES_MAX;
   }
 
-  /** Call `write` when the link has room, after the writes that wait already. */
+  /** Call `write` when the link has capacity, after the writes that wait already. */
   writeInTurn(write: () => void): void {
     this.#waitingWrites.add(write);
     if (!this.#awaitsDrain) this.#writeWaiting();

@@ -325,7 +325,7 @@ export interface MailboxInfo {
   bytes: number;
   lastMsgId: number;
   groups: GroupInfo[];
-  /** To make room, the broker has removed acknowledged messages up to this id. */
+  /** To make space, the broker has removed acknowledged messages up to this id. */
   removedMsgId: number;
   /** How long messages stay that all groups have acknowledged. */
   retention: string;

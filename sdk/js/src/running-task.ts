@@ -869,7 +869,7 @@ export class RunningTask {
   /**
    * Report the result. Returns false if the message still needs an ordinary acknowledgement.
    *
-   * The work is done, so this waits while the broker has no room. If the broker can never accept the result, another run would
+   * The work is done, so this waits while the broker has no capacity. If the broker can never accept the result, another run would
    * not help: throws TaskFailed. @internal
    */
   async complete(result: unknown): Promise<boolean> {

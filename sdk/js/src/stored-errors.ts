@@ -42,7 +42,7 @@ export function storedError(failure: unknown): Fields {
 
 /** Keeps data. It marks what is too deep, too large or no data, so that a replay cannot use it by mistake. */
 class Encoder {
-  #room = CHARS_MAX;
+  #charsLeft = CHARS_MAX;
   readonly #path = new Set<object>(); // the objects around the present value
 
   error(error: Error, depth: number): Fields {
@@ -56,8 +56,8 @@ class Encoder {
 
   value(value: unknown, depth: number): unknown {
     const size = ITEM_CHARS + (typeof value === "string" ? value.length : 0);
-    if (size > this.#room || depth > DEPTH_MAX || this.#path.has(value as object)) return LOST;
-    this.#room -= size;
+    if (size > this.#charsLeft || depth > DEPTH_MAX || this.#path.has(value as object)) return LOST;
+    this.#charsLeft -= size;
     if (
       value === null ||
       ["string", "boolean", "bigint"].includes(typeof value) ||
@@ -89,7 +89,7 @@ class Encoder {
   }
 
   #items(items: unknown[], depth: number): unknown {
-    return items.length * ITEM_CHARS > this.#room
+    return items.length * ITEM_CHARS > this.#charsLeft
       ? LOST
       : items.map((item) => this.value(item, depth + 1) ?? null);
   }
@@ -105,7 +105,7 @@ class Encoder {
           : this.value(item, depth + 1),
       ];
     });
-    return entries.length * ITEM_CHARS > this.#room ? LOST : Object.fromEntries(entries);
+    return entries.length * ITEM_CHARS > this.#charsLeft ? LOST : Object.fromEntries(entries);
   }
 
   /** Simple values go first, so that a large body does not displace a status. */

@@ -28,7 +28,7 @@ import { FILES, type Fields, OBJECT } from "./wire.js";
 
 const VALUES = ["event", "result", "snapshot"]; // the fields of a TASK.UPDATE that a sealed task encrypts
 const REFERENCE_BYTES = 1024; // a smaller snapshot gains nothing as an object
-const ROOM_WAIT_MS = 3_600_000; // how long finished work waits for a broker that cannot store its result
+const SPACE_WAIT_MS = 3_600_000; // how long finished work waits for a broker that cannot store its result
 const FINAL_CODES = ["INVALID_REQUEST", "INVALID_HEADER", "INVALID_ADDRESS", "PAYLOAD_TOO_LARGE"];
 
 export class TaskLink {
@@ -275,12 +275,12 @@ export class TaskLink {
 
   /** Send a command about the task, with the fencing token of its current message. */
   command(name: string, fields: Fields, options: CommandOptions = {}): Promise<Fields> {
-    const waitsForRoom = fields.steps !== undefined; // the work in a step is finished, as that in a result is
+    const waitsForSpace = fields.steps !== undefined; // the work in a step is finished, as that in a result is
     return this.repeat((lease) => {
       const ackWaitMs = name === "TASK.UPDATE" ? lease.lengthMs : undefined;
       const body = { fence: lease.fence, ack_wait_ms: ackWaitMs, ...fields };
       return this.client.command(name, [lease.mailAddress, this.name], body, options);
-    }, waitsForRoom);
+    }, waitsForSpace);
   }
 
   /** Send a command that needs no fencing token, about a task of this mailbox. */
@@ -300,10 +300,10 @@ export class TaskLink {
    * Send a request, and repeat it until the broker has replied or the lease has ended.
    *
    * This also waits for a rate limit. After the end of the function, it waits for a broker whose
-   * disk or mailbox is full, for up to ROOM_WAIT_MS.
+   * disk or mailbox is full, for up to SPACE_WAIT_MS.
    */
-  async repeat<T>(request: (lease: Lease) => Promise<T>, waitsForRoom = false): Promise<T> {
-    const endMs = performance.now() + ROOM_WAIT_MS;
+  async repeat<T>(request: (lease: Lease) => Promise<T>, waitsForSpace = false): Promise<T> {
+    const endMs = performance.now() + SPACE_WAIT_MS;
     for (const backoff = new Backoff(); ; ) {
       const lease = this.lease();
       if (!lease || this.stoppedBy)
@@ -326,7 +326,7 @@ export class TaskLink {
         )
           throw failure;
         if (!(failure instanceof UnavailableError)) {
-          const canWait = (this.hasEnded || waitsForRoom) && performance.now() < endMs;
+          const canWait = (this.hasEnded || waitsForSpace) && performance.now() < endMs;
           if (!canWait) throw failure;
           this.client.logger.warn(
             `cannot store the result for message ${this.current.msgId}: ${failure}; retrying`,

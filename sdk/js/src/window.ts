@@ -79,11 +79,11 @@ export class Window {
     const size = this.#size;
     if (this.#ended.isSet || this.#isBlocked || !this.isWanted()) return 0;
     if (this.#isFull && size === this.#sizeMax && soon > size) return 0;
-    const room = Math.min(soon, this.#sizeMax);
-    if (!size || 2 * soon < size) return room - this.inflight.outside(this);
+    const capacity = Math.min(soon, this.#sizeMax);
+    if (!size || 2 * soon < size) return capacity - this.inflight.outside(this);
     const least = size < workers ? size + 1 : Math.min(2 * size, this.#sizeMax); // a smaller step is not worth a request
-    if (!this.#isFull || room < least) return size;
-    const larger = room - this.inflight.outside(this);
+    if (!this.#isFull || capacity < least) return size;
+    const larger = capacity - this.inflight.outside(this);
     return larger >= least ? larger : size;
   }
 

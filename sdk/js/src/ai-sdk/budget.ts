@@ -83,7 +83,7 @@ export function sharedIn(headers: Record<string, string>): SharedBudgets {
 }
 
 /** Throws TaskFailed unless the task may call a model once more. `usage` includes this call. */
-export function checkRoom(
+export function checkCapacity(
   { modelCalls, tokens }: Budget,
   usage: Usage,
   hasResponse: boolean,

@@ -7,7 +7,7 @@ import { type Tokens, type Usage, usageIn } from "../usage.js";
 import type { Fields } from "../wire.js";
 import {
   type Budget,
-  checkRoom,
+  checkCapacity,
   restHeaders,
   type SharedBudgets,
   sharedHeaders,
@@ -69,8 +69,8 @@ export class Meter {
     const { ancestors, own } = await this.#claim(1);
     try {
       for (const [depth, used] of ancestors.entries())
-        checkRoom(this.#shared[depth] ?? {}, used, false);
-      checkRoom(budget, own, this.hasResponse);
+        checkCapacity(this.#shared[depth] ?? {}, used, false);
+      checkCapacity(budget, own, this.hasResponse);
     } catch (failure) {
       await this.#claim(0);
       throw failure;

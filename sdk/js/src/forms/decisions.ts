@@ -38,7 +38,7 @@ export function canRecord(run: Run): boolean {
   return Boolean(run.link.current.task) && !run.step;
 }
 
-/** Throws INVALID_REQUEST unless the name leaves room for the suffixes of its rows. */
+/** Throws INVALID_REQUEST unless the name leaves space for the suffixes of its rows. */
 export function checkFormName(name: string, call: string): void {
   checkName(name, call);
   const bytesMax = KEY_BYTES_MAX - START.length;

@@ -199,7 +199,7 @@ final class AckSender {
                         failure.set(temporary);
                     }
                 });
-        consumer.onRoom();
+        consumer.onCapacity();
         if (failure.get() != null) {
             throw failure.get();
         }

@@ -57,7 +57,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     final boolean isAutoAck;
     private final boolean isSealedOnly;
     final InflightMessages inflight; // the lock of the keeper protects it and the next two fields
-    final Event hasRoom = new Event(); // also set at the end
+    final Event hasCapacity = new Event(); // also set at the end
     private final Map<Outcome, List<Long>> unhandled = new HashMap<>();
     private Mq9Exception failure;
     private volatile Thread reader; // has requested the latest message in a loop
@@ -308,7 +308,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         }
         isStopping.set();
         hasMessages.release();
-        hasRoom.set();
+        hasCapacity.set();
         if (loop != null) {
             loop.requestTurn(this);
         }
@@ -392,7 +392,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
                     keepWindow();
                     continue;
                 }
-                int count = awaitRoom();
+                int count = awaitCapacity();
                 if (count > 0 && isRead && openWindow()) {
                     isRead = false;
                 } else if (count > 0 && !isStopping.isSet()) {
@@ -453,11 +453,11 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     }
 
     /** How many messages to fetch. If that is none, waits until this may have changed. */
-    private int awaitRoom() {
+    private int awaitCapacity() {
         int count =
                 keeper.locked(
                         () -> {
-                            hasRoom.clear();
+                            hasCapacity.clear();
                             giveUpWaiting();
                             return inflight.fetchSize();
                         });
@@ -477,9 +477,9 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
             return;
         }
         if (window != null && window.isIdle) {
-            hasRoom.await();
+            hasCapacity.await();
         } else {
-            hasRoom.await(Duration.ofSeconds((long) InflightMessages.STALLED_S));
+            hasCapacity.await(Duration.ofSeconds((long) InflightMessages.STALLED_S));
         }
     }
 
@@ -521,7 +521,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         int size =
                 keeper.locked(
                         () -> {
-                            hasRoom.clear();
+                            hasCapacity.clear();
                             giveUpWaiting();
                             inflight.onFetchSent(); // no reply to an earlier FETCH is on its way
                             if (!unhandled.isEmpty()) {
@@ -600,7 +600,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
                                         || inflight.isUnbuffered);
         wakeWorkers(messages.size());
         if (isChanged) {
-            hasRoom.set();
+            hasCapacity.set();
         }
         if (isChanged
                 && source.isClosed
@@ -658,10 +658,10 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     }
 
     /** A message was taken or handled. */
-    void onRoom() {
+    void onCapacity() {
         Window open = window;
         if (open == null || !open.isSteady) {
-            hasRoom.set();
+            hasCapacity.set();
         }
     }
 
@@ -684,7 +684,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         } catch (CancellationException interrupt) {
             // They stay unhandled, so the fetching thread returns them.
         }
-        hasRoom.set();
+        hasCapacity.set();
     }
 
     private static InflightMessages.Returned returned(Message message) {
@@ -805,7 +805,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
                                 }
                                 return buffered;
                             });
-            onRoom();
+            onCapacity();
             String refusal = message == null ? "" : Sealer.refusal(message, isSealedOnly);
             if (refusal.isEmpty()) {
                 return message;
@@ -851,7 +851,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     void countWorkers(int change) {
         keeper.locked(() -> inflight.workers += change);
         onDropped(); // the window has the size for the earlier number
-        hasRoom.set();
+        hasCapacity.set();
     }
 
     /** Makes a message a dead letter before the program sees it. */
@@ -893,7 +893,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
                         return null;
                     });
         }
-        onRoom();
+        onCapacity();
     }
 
     /**
@@ -917,7 +917,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         if (isDropped) {
             onDropped();
         }
-        onRoom();
+        onCapacity();
         if (isDropped && lease != null && !lease.fence.equals(message.fence())) {
             // The next attempt has arrived meanwhile, and no worker has got it.
             keeper.locked(
@@ -963,7 +963,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
                                         ? acks.waiter(message.msgId())
                                         : CompletableFuture.completedFuture(false));
         acks.wake();
-        onRoom();
+        onCapacity();
         try {
             if (waiter.get()) {
                 message.source = Message.ACKNOWLEDGED;
@@ -986,7 +986,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
                                 inflight.isReplaced(message)
                                         ? null
                                         : inflight.onReturned(message.msgId(), System.nanoTime()));
-        onRoom();
+        onCapacity();
         if (lease == null && (message.fence().isEmpty() || ended.isSet())) {
             return;
         }

@@ -32,7 +32,7 @@ final class Decisions {
         return run.link.hasTask() && run.step() == null;
     }
 
-    /** Throws INVALID_REQUEST unless the name leaves room for the suffixes of its rows. */
+    /** Throws INVALID_REQUEST unless the name leaves space for the suffixes of its rows. */
     static void checkFormName(String name, String call) {
         CallNames.checkName(name, call);
         int bytesMax = CallNames.NAME_BYTES_MAX - START.length();

@@ -22,7 +22,7 @@ import java.util.Map;
  * @param bytes its size
  * @param lastMsgId the id of the latest message
  * @param groups its consumer groups
- * @param removedMsgId to make room, the broker has removed acknowledged messages up to this id
+ * @param removedMsgId to make space, the broker has removed acknowledged messages up to this id
  * @param retention how long messages stay that all groups have acknowledged
  * @param groupKeep the broker removes a group that no client uses for this time, or zero
  * @param agent the name of the agent that the mailbox belongs to

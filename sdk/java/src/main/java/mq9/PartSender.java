@@ -203,13 +203,13 @@ final class PartSender {
         try {
             isRestartUnsent = false;
             Batch batch = new Batch(number, first, new ArrayList<>());
-            int room = REQUEST_BYTES_MAX;
+            int bytesLeft = REQUEST_BYTES_MAX;
             while (!unsent.isEmpty()
                     && batch.parts.size() < REQUEST_PARTS_MAX
-                    && unsent.element().sizeBytes <= room) {
+                    && unsent.element().sizeBytes <= bytesLeft) {
                 Unsent part = takeOldest();
                 batch.parts.add(part.value);
-                room -= part.sizeBytes;
+                bytesLeft -= part.sizeBytes;
             }
             // Parts that did not fit have waited already. The part after a restart is a first one.
             boolean beginsBatch = !batch.parts.isEmpty() && unsent.isEmpty();

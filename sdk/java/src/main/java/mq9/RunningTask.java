@@ -761,7 +761,7 @@ public final class RunningTask {
         synchronized (lock) {
             if (!isReplaced && !link.ended.isSet()) {
                 isReplaced = true;
-                link.place.makeRoom().run();
+                link.place.addWorker().run();
             }
         }
     }

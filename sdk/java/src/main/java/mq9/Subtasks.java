@@ -411,14 +411,14 @@ final class Subtasks {
 
     private void checkAfter(Duration pause) {
         CompletableFuture.delayedExecutor(pause.toMillis(), TimeUnit.MILLISECONDS, link.executor)
-                .execute(() -> makeRoomIfBlocked(pause.multipliedBy(2)));
+                .execute(() -> giveUpPlaceIfBlocked(pause.multipliedBy(2)));
     }
 
     /**
      * A run that cannot end while it waits must not stop its agent, for example while a child waits
      * for a person.
      */
-    private void makeRoomIfBlocked(Duration nextPause) {
+    private void giveUpPlaceIfBlocked(Duration nextPause) {
         try {
             if (link.ended.isSet()) {
                 return;

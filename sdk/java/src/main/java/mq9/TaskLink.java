@@ -29,7 +29,7 @@ import java.util.function.Supplier;
 final class TaskLink {
     private static final int REFERENCE_BYTES =
             1024; // a smaller snapshot gains nothing as an object
-    private static final Duration ROOM_WAIT =
+    private static final Duration SPACE_WAIT =
             Duration.ofHours(1); // for a broker that cannot store finished work
     private static final List<String> VALUES =
             List.of("event", "result", "snapshot"); // in a TASK.UPDATE
@@ -398,9 +398,9 @@ final class TaskLink {
         return repeat(request, false);
     }
 
-    private <T> T repeat(Function<Lease, T> request, boolean waitsForRoom) {
+    private <T> T repeat(Function<Lease, T> request, boolean waitsForSpace) {
         Backoff pauses = new Backoff();
-        long endNs = System.nanoTime() + ROOM_WAIT.toNanos();
+        long endNs = System.nanoTime() + SPACE_WAIT.toNanos();
         while (true) {
             Lease lease = place.lease().get();
             throwIfStopped(); // after a stop, the lease may be that of the next attempt
@@ -418,9 +418,9 @@ final class TaskLink {
                     stopped.await(failure.retryAfter().get());
                     continue;
                 }
-                boolean canWaitForRoom =
-                        (ended.isSet() || waitsForRoom) && endNs - System.nanoTime() > 0;
-                if (failure instanceof Mq9Exception.CapacityError && canWaitForRoom) {
+                boolean canWaitForSpace =
+                        (ended.isSet() || waitsForSpace) && endNs - System.nanoTime() > 0;
+                if (failure instanceof Mq9Exception.CapacityError && canWaitForSpace) {
                     String message =
                             "message "
                                     + current.msgId()

@@ -36,7 +36,9 @@ final class Transfers<T> {
         this.connection = connection;
     }
 
-    /** Sends the request for a part when the client has room for it. Its deadline begins then. */
+    /**
+     * Sends the request for a part when the client has capacity for it. Its deadline begins then.
+     */
     static Fields inTurn(Commands client, Supplier<Fields> request) {
         Semaphore places = client.connection.partPlaces;
         try {

@@ -223,7 +223,7 @@ final class Window implements Connection.Listener {
     /** Lets the thread that fetches close the window. */
     void end() {
         isOver = true;
-        consumer.hasRoom.set();
+        consumer.hasCapacity.set();
     }
 
     private void take(List<Message> messages, String outcome) {
