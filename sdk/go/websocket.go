@@ -70,10 +70,10 @@ func (w *webSocket) Read(buffer []byte) (int, error) {
 	return count, err
 }
 
-// nextFrame reads the head of a data frame, or handles a whole control frame.
+// nextFrame reads the header of a data frame, or handles a whole control frame.
 func (w *webSocket) nextFrame() error {
-	head, err := w.readNumber(2)
-	opcode, size := head>>8&0x0f, head&0x7f
+	frameHeader, err := w.readNumber(2)
+	opcode, size := frameHeader>>8&0x0f, frameHeader&0x7f
 	switch {
 	case err != nil:
 	case opcode == frameClose:
