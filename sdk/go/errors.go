@@ -47,7 +47,7 @@ var (
 	ErrUnavailable = &Kind{name: "UnavailableError", retryable: true}
 	// ErrTimeout: the client sent the request and got no reply before the deadline. The broker may have executed it.
 	ErrTimeout = &Kind{name: "RequestTimeout", parent: ErrUnavailable, retryable: true}
-	// ErrStorage: the store of the broker failed, or content is damaged.
+	// ErrStorage: the store of the broker failed, or content is corrupt.
 	ErrStorage = &Kind{name: "StorageError"}
 	// ErrInternal: the broker has a defect.
 	ErrInternal = &Kind{name: "InternalError"}

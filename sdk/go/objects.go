@@ -66,7 +66,7 @@ func parseReference(data []byte) (*reference, error) {
 			return found, nil
 		}
 	}
-	return nil, damaged("its reference is invalid")
+	return nil, corrupted("its reference is invalid")
 }
 
 func (r *reference) isValid() bool {
@@ -91,7 +91,7 @@ func nonceOf(number int) []byte {
 	return binary.BigEndian.AppendUint64(make([]byte, 4), uint64(number))
 }
 
-func damaged(format string, values ...any) *Error {
+func corrupted(format string, values ...any) *Error {
 	return &Error{
 		Kind: ErrStorage,
 		Code: "DATA_DAMAGED",
@@ -327,12 +327,12 @@ func (r *objectReader) nextPart() ([]byte, error) {
 			part.Data,
 			nil,
 		); part.err != nil {
-			return nil, damaged("part %d is altered", r.number)
+			return nil, corrupted("part %d is altered", r.number)
 		}
 	}
 	r.running, r.number, r.size = r.running[1:], r.number+1, r.size+int64(len(part.Data))
 	if r.size > r.object.Size {
-		return nil, damaged("it has more than the %d bytes of its reference", r.object.Size)
+		return nil, corrupted("it has more than the %d bytes of its reference", r.object.Size)
 	}
 	r.digest.Write(part.Data)
 	return part.Data, nil
@@ -356,10 +356,10 @@ func (r *objectReader) request(number int) chan storedPart {
 // end returns io.EOF if the content is that of the reference.
 func (r *objectReader) end() error {
 	if r.size < r.object.Size {
-		return damaged("it has %d bytes, and its reference says %d", r.size, r.object.Size)
+		return corrupted("it has %d bytes, and its reference says %d", r.size, r.object.Size)
 	}
 	if hex.EncodeToString(r.digest.Sum(nil)) != r.object.SHA256 {
-		return damaged("its SHA-256 differs from that of its reference")
+		return corrupted("its SHA-256 differs from that of its reference")
 	}
 	return io.EOF
 }

@@ -19,7 +19,7 @@ use crate::file::{File, Origin};
 use crate::message::Message;
 use crate::objects::file_error;
 use crate::options::Reply;
-use crate::reference::{FILES, OBJECT, PartChecker, Reference, damaged, has_objects, too_large};
+use crate::reference::{FILES, OBJECT, PartChecker, Reference, corrupted, has_objects, too_large};
 use crate::retry::in_order;
 use crate::wire::{header, random_hex, subject};
 
@@ -184,7 +184,7 @@ async fn next_parts(download: Download) -> Result<(Download, Vec<u8>), Error> {
             .as_str()
             .and_then(|text| BASE64.decode(text).ok());
         content.extend(
-            checker.add(part.ok_or_else(|| damaged("a part of the content is not base64"))?)?,
+            checker.add(part.ok_or_else(|| corrupted("a part of the content is not base64"))?)?,
         );
     }
     Ok((

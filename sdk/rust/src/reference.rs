@@ -54,7 +54,7 @@ impl Reference {
         let found = Self::deserialize(&value["$object"]).ok();
         found
             .filter(is_valid)
-            .ok_or_else(|| damaged("the reference to the content is invalid"))
+            .ok_or_else(|| corrupted("the reference to the content is invalid"))
     }
 
     /// The file that a part of a value stands for.
@@ -128,7 +128,7 @@ pub(crate) fn hex(hash: &Context) -> String {
         .collect()
 }
 
-pub(crate) fn damaged(reason: &str) -> Error {
+pub(crate) fn corrupted(reason: &str) -> Error {
     Error::new("DATA_DAMAGED", format!("damaged data: {reason}"))
 }
 
@@ -160,7 +160,7 @@ impl PartChecker {
         if let Some(cipher) = self.reference.cipher() {
             let opened = cipher.open_in_place(nonce(self.count), Aad::empty(), &mut part);
             let length = opened
-                .map_err(|_| damaged("a part of the content is altered"))?
+                .map_err(|_| corrupted("a part of the content is altered"))?
                 .len();
             part.truncate(length);
         }
@@ -168,12 +168,12 @@ impl PartChecker {
         self.hash.update(&part);
         let is_last = self.count == self.reference.parts;
         if self.size > self.reference.size || (is_last && self.size < self.reference.size) {
-            return Err(damaged(
+            return Err(corrupted(
                 "the content does not have the size of its reference",
             ));
         }
         if is_last && hex(&self.hash) != self.reference.sha256 {
-            return Err(damaged(
+            return Err(corrupted(
                 "the content does not have the SHA-256 of its reference",
             ));
         }

@@ -17,7 +17,7 @@ use crate::dispatcher::Sight;
 use crate::errors::{Error, Failure};
 use crate::logs::report;
 use crate::options::{CheckReplay, ConsumeOptions, Reply};
-use crate::reference::damaged;
+use crate::reference::corrupted;
 use crate::replay::calls::{ALL_CAPTURED, Difference, Mismatch, WHOLE_INPUT};
 use crate::replay::journal::{Began, FORMAT};
 use crate::rows::{Row, WARNING};
@@ -273,7 +273,7 @@ async fn check(
     }
     let input = reply
         .get_mut("input")
-        .ok_or_else(|| damaged("the broker does not have the input of a task"))?;
+        .ok_or_else(|| corrupted("the broker does not have the input of a task"))?;
     input["msg_id"] = 0.into(); // the broker does not keep it
     let mut message = WireMessage::from(input)?.message()?;
     message.task = name.into();

@@ -2,7 +2,7 @@
 //!
 //! When its result exists, a step has acted, and must not run again. So its row is stored whatever
 //! JSON makes of the result. If the result would not come back as it was, the row says so, and the
-//! task pauses before the function can act on a damaged value.
+//! task pauses before the function can act on a corrupt value.
 
 use std::any::type_name;
 use std::mem::discriminant;
@@ -51,7 +51,7 @@ pub(crate) fn cleanup_value<T: Serialize>(result: &T, is_sealed: bool) -> Value 
     json!({"result": stored.ok().flatten()})
 }
 
-/// All clients mark a damaged result in `subclasses`: a new field would confuse older callers.
+/// All clients mark a corrupt result in `subclasses`: a new field would confuse older callers.
 fn lost<T>(stored: Value, problem: &str) -> Value {
     let mark = json!({"lost": type_name::<T>(), "place": "result", "problem": problem});
     json!({"result": stored, "subclasses": [[[], "", mark]]})

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::errors::Error;
 use crate::long_numbers;
 use crate::options::Headers;
-use crate::reference::{OBJECT, damaged};
+use crate::reference::{OBJECT, corrupted};
 use crate::replay::journal::FORMAT;
 use crate::row_writer::Queued;
 use crate::rows::{CALLS, REPAIR, Row, WARNING};
@@ -94,7 +94,7 @@ impl StepStore {
                 .read("TASK.STEPS", &self.name, fields, Duration::ZERO)
                 .await?;
             let page: Option<Vec<Row>> = serde_json::from_value(reply["steps"].take())
-                .map_err(|_| damaged("a step has an unknown form"))?;
+                .map_err(|_| corrupted("a step has an unknown form"))?;
             for row in page.unwrap_or_default() {
                 if is_sealed && row.kind == REPAIR {
                     rows.extend(repair_of_sealed_task(row));

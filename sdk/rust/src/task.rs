@@ -19,7 +19,7 @@ use crate::file::File;
 use crate::long_numbers;
 use crate::message::{Json, Payload, public_address};
 use crate::options::{Move, Reply, SendOptions, TaskResult};
-use crate::reference::{BYTES, OBJECT, Reference, cluster_of, damaged, name_cluster};
+use crate::reference::{BYTES, OBJECT, Reference, cluster_of, corrupted, name_cluster};
 use crate::routing::Routing;
 use crate::sealing::{
     Head, MessageSeal, SEALED, TaskSeal, is_sealed_value, new_id, without_content,
@@ -506,7 +506,7 @@ impl Task {
         }
         value
             .map(Decoded::Json)
-            .ok_or_else(|| damaged("the result does not have the type of its reference"))
+            .ok_or_else(|| corrupted("the result does not have the type of its reference"))
     }
 
     pub(crate) async fn wait_for_result(

@@ -24,7 +24,7 @@ use crate::long_numbers;
 use crate::message::Message;
 use crate::objects::{Reader, WithFiles};
 use crate::options::{AckOptions, Headers};
-use crate::reference::{BYTES, FILES, OBJECT, Reference, damaged};
+use crate::reference::{BYTES, FILES, OBJECT, Reference, corrupted};
 use crate::retry::{Backoff, Event};
 use crate::run_output::Kept;
 use crate::sealing::{Head, Sealer, new_id};
@@ -529,7 +529,7 @@ impl Link {
                 }
                 content => {
                     return long_numbers::parse(&content?)
-                        .map_err(|_| damaged("a stored value is not JSON"));
+                        .map_err(|_| corrupted("a stored value is not JSON"));
                 }
             }
         }

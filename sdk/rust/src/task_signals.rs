@@ -14,7 +14,7 @@ use crate::calls::{Execution, Outcome};
 use crate::dispatcher::Prepare;
 use crate::errors::Error;
 use crate::missing_keys;
-use crate::reference::damaged;
+use crate::reference::corrupted;
 use crate::replay::calls::Call;
 use crate::replay::journal::Journal;
 use crate::retry::either;
@@ -286,7 +286,7 @@ async fn value_of(run: Arc<Run>, number: i64) -> Result<Value, Error> {
         .by_number
         .get(&number)
         .map(|signal| signal.value.clone().map(result_value));
-    value.ok_or_else(|| damaged("the task does not have a signal that an earlier run has got"))?
+    value.ok_or_else(|| corrupted("the task does not have a signal that an earlier run has got"))?
 }
 
 /// Wait for a new signal, or for the deadline.

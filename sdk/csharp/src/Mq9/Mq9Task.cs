@@ -711,7 +711,7 @@ public sealed partial class Mq9Task
         return reference.Type switch
         {
             "json" => Values.FromJson(
-                Values.TryParse(content) ?? throw Reference.Damaged("it is not JSON")
+                Values.TryParse(content) ?? throw Reference.Corrupted("it is not JSON")
             ),
             "text" => Encoding.UTF8.GetString(content),
             _ => content,

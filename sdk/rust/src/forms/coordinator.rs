@@ -25,7 +25,7 @@ use super::fan_out::Function;
 use super::gates::{OpenForm, OpenItem, close_gates};
 use crate::calls::Execution;
 use crate::errors::Error;
-use crate::reference::damaged;
+use crate::reference::corrupted;
 use crate::replay::calls::CallId;
 use crate::rows::{FAILURE, Row};
 use crate::run::State;
@@ -145,7 +145,7 @@ impl Choice {
         match Vec::deserialize(&value["result"]) {
             Ok(positions) if positions.is_empty() => Ok(Self::LoopLeft),
             Ok(positions) => Ok(Self::Completed(positions)),
-            Err(_) => Err(damaged("a row of a fan-out has an unknown form")),
+            Err(_) => Err(corrupted("a row of a fan-out has an unknown form")),
         }
     }
 }

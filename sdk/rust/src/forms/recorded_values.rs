@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use crate::errors::Error;
-use crate::reference::damaged;
+use crate::reference::corrupted;
 use crate::running_task::RunningTask;
 use crate::wire::{text, time_ms};
 
@@ -26,7 +26,7 @@ impl RunningTask {
     pub async fn random(&self) -> Result<Random, Error> {
         let choose = |_| async { Ok(format!("{:032x}", rand::random::<u128>()).into()) };
         let seed = text(&self.scope().decide_unique("mq9:random", choose).await?);
-        let seed = u128::from_str_radix(&seed, 16).map_err(|_| damaged("a seed is no number"))?;
+        let seed = u128::from_str_radix(&seed, 16).map_err(|_| corrupted("a seed is no number"))?;
         Ok(Random {
             state: (seed >> 64) as u64 ^ seed as u64,
         })

@@ -20,7 +20,7 @@ internal sealed class Download(Mq9Client client, Reference reference) : Stream
     private long _requested; // parts
     private long _received; // parts
     private long _size; // of the received parts
-    private string? _damage;
+    private string? _corruption;
     private bool _isDisposed;
 
     public override bool CanRead => !_isDisposed;
@@ -93,7 +93,7 @@ internal sealed class Download(Mq9Client client, Reference reference) : Stream
     )
     {
         ObjectDisposedException.ThrowIf(_isDisposed, this);
-        while (_rest.IsEmpty && _received < reference.Parts && _damage is null)
+        while (_rest.IsEmpty && _received < reference.Parts && _corruption is null)
         {
             while (_requested < reference.Parts && !_transfers.IsFull)
             {
@@ -101,9 +101,9 @@ internal sealed class Download(Mq9Client client, Reference reference) : Stream
             }
             Accept(await _transfers.TakeAsync(cancellationToken).ConfigureAwait(false));
         }
-        var count = _damage is null
+        var count = _corruption is null
             ? Math.Min(buffer.Length, _rest.Length)
-            : throw Reference.Damaged(_damage);
+            : throw Reference.Corrupted(_corruption);
         _rest[..count].CopyTo(buffer);
         _rest = _rest[count..];
         return count;
@@ -143,7 +143,7 @@ internal sealed class Download(Mq9Client client, Reference reference) : Stream
         var isLast = ++_received == reference.Parts;
         if (_size > reference.Size || (isLast && _size < reference.Size))
         {
-            _damage = $"it does not have the {reference.Size} bytes of its reference";
+            _corruption = $"it does not have the {reference.Size} bytes of its reference";
         }
         else if (
             isLast
@@ -152,7 +152,7 @@ internal sealed class Download(Mq9Client client, Reference reference) : Stream
                 .Equals(reference.Sha256, StringComparison.OrdinalIgnoreCase)
         )
         {
-            _damage = "it does not have the SHA-256 of its reference";
+            _corruption = "it does not have the SHA-256 of its reference";
         }
     }
 

@@ -39,7 +39,7 @@ internal sealed record Reference(
 
     /// <summary>The reference in a decoded payload or result. Throws DATA_DAMAGED.</summary>
     public static Reference From(object? value) =>
-        TryFrom(value) ?? throw Damaged("its reference is invalid");
+        TryFrom(value) ?? throw Corrupted("its reference is invalid");
 
     /// <summary>Whether a value is a valid reference, and nothing else.</summary>
     public static bool Is(JsonElement? json) =>
@@ -77,7 +77,7 @@ internal sealed record Reference(
         }
     }
 
-    public static Mq9Exception Damaged(string reason) =>
+    public static Mq9Exception Corrupted(string reason) =>
         Errors.Create("DATA_DAMAGED", $"the content is damaged: {reason}");
 
     /// <summary>The payload of the message, or the result of the task.</summary>
@@ -127,7 +127,7 @@ internal sealed record Reference(
         var part =
             stored.Length >= TagBytes
                 ? new byte[stored.Length - TagBytes]
-                : throw Damaged($"part {number} is altered");
+                : throw Corrupted($"part {number} is altered");
         try
         {
             cipher.Decrypt(
@@ -140,7 +140,7 @@ internal sealed record Reference(
         }
         catch (AuthenticationTagMismatchException)
         {
-            throw Damaged($"part {number} is altered");
+            throw Corrupted($"part {number} is altered");
         }
     }
 

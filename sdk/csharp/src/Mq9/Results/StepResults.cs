@@ -22,7 +22,7 @@ internal sealed record EncodedResult<T>(
 
 /// <summary>Stores and restores the results of steps.</summary>
 /// <remarks>
-/// A type never fails a step that has acted, and no run silently gets a damaged value. If JSON
+/// A type never fails a step that has acted, and no run silently gets a corrupt value. If JSON
 /// loses data, the first run gets the original, and the row is marked so that a replay pauses.
 /// </remarks>
 internal sealed class StepResults(Values plain, Values extended)

@@ -348,7 +348,7 @@ internal sealed class TaskLink(IWorkplace place, Message message)
                 Stopping
             )
             .ConfigureAwait(false);
-        return Values.TryParse(content) ?? throw Reference.Damaged("it is not JSON");
+        return Values.TryParse(content) ?? throw Reference.Corrupted("it is not JSON");
     }
 
     /// <summary>Sends a command about the task, with the fencing token of its current message.</summary>
