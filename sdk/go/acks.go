@@ -203,7 +203,7 @@ func (s *ackSender) sendBatch(ctx context.Context) (int, error) {
 		}()
 	}
 	requests.Wait()
-	s.consumer.hasRoom.set()
+	s.consumer.hasCapacity.set()
 	return len(batches), errors.Join(results...)
 }
 

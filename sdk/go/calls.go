@@ -45,7 +45,7 @@ type durableCall struct {
 	givenName   string // by the program, if it has given one
 
 	branch       *branch
-	instructions chan instruction // has room for all that a call can get
+	instructions chan instruction // has capacity for all that a call can get
 	isExecuted   bool             // by this run
 	isRepeated   bool             // an earlier run without a journal has had its outcome
 	endedMs      int64            // of a wait, by the clock of the broker

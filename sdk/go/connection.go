@@ -544,7 +544,7 @@ func (c *connection) request(
 	}
 }
 
-// sendInTurn publishes a request when the write queue has room. If the call ends before, the
+// sendInTurn publishes a request when the write queue has capacity. If the call ends before, the
 // request is never sent.
 func (c *connection) sendInTurn(
 	a *attempts, link *link, subject string, payload []byte, headers map[string]string,
@@ -571,7 +571,7 @@ func (c *connection) sendInTurn(
 	return nil
 }
 
-// publish sends a small message without waiting for room, and waits for no reply.
+// publish sends a small message without waiting for capacity, and waits for no reply.
 func (c *connection) publish(subject, reply string, payload []byte) error {
 	if !c.connected.happened() {
 		return unavailable(errResponseLost, "the connection broke")

@@ -79,7 +79,7 @@ type Consumer struct {
 	window      *window // the open one
 	acks        *ackSender
 	hasMessages *event // also set at the end, as is the next one
-	hasRoom     *event
+	hasCapacity *event
 	isStopping  *event
 	drainEnd    drainDeadline
 	isCancelled *event
@@ -117,7 +117,7 @@ func newConsumer(
 		),
 		unhandled:   map[string][]returned{},
 		hasMessages: newEvent(),
-		hasRoom:     newEvent(),
+		hasCapacity: newEvent(),
 		isStopping:  newEvent(),
 		isCancelled: newEvent(),
 		ended:       newEvent(),
@@ -250,7 +250,7 @@ func (c *Consumer) stopFetching() {
 	c.drainEnd.limit(time.Now().Add(drainTimeout))
 	c.isStopping.set()
 	c.hasMessages.set()
-	c.hasRoom.set()
+	c.hasCapacity.set()
 	c.loop.requestTurn(c)
 	c.lock().Lock()
 	defer c.lock().Unlock()
@@ -318,7 +318,7 @@ func (c *Consumer) fetchUntilStopped() {
 		c.unhandled["release"] = append(c.unhandled["release"], c.inflight.clearSurplus()...)
 		count, isBuffering := c.inflight.fetchSize(), len(c.inflight.buffer) > 0
 		if count == 0 {
-			c.hasRoom.clear()
+			c.hasCapacity.clear()
 		}
 		c.lock().Unlock()
 		c.returnUnhandled(0)
@@ -327,12 +327,12 @@ func (c *Consumer) fetchUntilStopped() {
 			return
 		case count > 0:
 		case isBuffering:
-			c.hasRoom.waitFor(
+			c.hasCapacity.waitFor(
 				stalled,
 			) // until a worker takes a message, or until they have waited too long
 			continue
 		default:
-			<-c.hasRoom.done()
+			<-c.hasCapacity.done()
 			continue
 		}
 		if windowLease > 0 && !c.options.UntilEmpty {
@@ -496,9 +496,9 @@ func (c *Consumer) take(messages []*Message, lease *lease) {
 	c.loop.requestTurn(c)
 }
 
-// onRoom: a message is finished, so the consumer may be able to fetch, or its window may need another size.
-func (c *Consumer) onRoom() {
-	c.hasRoom.set()
+// onCapacity: a message is finished, so the consumer may be able to fetch, or its window may need another size.
+func (c *Consumer) onCapacity() {
+	c.hasCapacity.set()
 	c.lock().Lock()
 	defer c.lock().Unlock()
 	c.window.check()
@@ -611,7 +611,7 @@ func (c *Consumer) nextBuffered(ctx context.Context) *Message {
 			c.acks.hasWork.set()
 		}
 		c.lock().Unlock()
-		c.hasRoom.set()
+		c.hasCapacity.set()
 		if isFinished {
 			continue
 		}
@@ -632,7 +632,7 @@ func (c *Consumer) addParents(count int) {
 	c.lock().Lock()
 	c.inflight.parents += count
 	c.lock().Unlock()
-	c.onRoom()
+	c.onCapacity()
 }
 
 // refuse makes a message a dead letter, or lets its task wait for a missing key.
@@ -679,7 +679,7 @@ func (c *Consumer) onHandled(message *Message) {
 	} else {
 		c.acks.add(message)
 	}
-	c.onRoom()
+	c.onCapacity()
 }
 
 // onReported: the broker knows the outcome of a message, so it needs no acknowledgement. With isDropped, the program
@@ -705,7 +705,7 @@ func (c *Consumer) onReported(message *Message, isDropped bool) {
 		c.inflight.onAcknowledged(message.MsgID)
 	}
 	c.lock().Unlock()
-	c.onRoom()
+	c.onCapacity()
 }
 
 // onDeliveryPaused returns the prefetched messages, so that they do not start during the pause.
@@ -714,7 +714,7 @@ func (c *Consumer) onDeliveryPaused() {
 	c.unhandled["release"] = append(c.unhandled["release"], c.inflight.clearBuffer()...)
 	c.lock().Unlock()
 	c.returnUnhandled(0)
-	c.onRoom()
+	c.onCapacity()
 }
 
 // onLost: another worker has the message, or will get it, or its task has ended.
@@ -762,7 +762,7 @@ func (c *Consumer) ack(ctx context.Context, message *Message) (bool, error) {
 	c.acks.waiters[message.MsgID] = append(c.acks.waiters[message.MsgID], waiter)
 	c.lock().Unlock()
 	c.acks.confirmSoon() // it may be reported already
-	c.onRoom()
+	c.onCapacity()
 	select {
 	case result := <-waiter:
 		if result.isAcknowledged {
@@ -791,7 +791,7 @@ func (c *Consumer) giveBack(ctx context.Context, message *Message, options AckOp
 		lease = c.inflight.onReturned(message.MsgID, time.Now())
 	}
 	c.lock().Unlock()
-	c.onRoom()
+	c.onCapacity()
 	if lease == nil {
 		if isOverdue || message.Fence == "" || c.ended.happened() {
 			return nil

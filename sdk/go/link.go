@@ -97,7 +97,7 @@ func (l *link) cause() error {
 	return orDefault(l.LastError(), errSocketEnded)
 }
 
-// ping sends a PING behind all requests, also those that wait for room. The channel gets nil for
+// ping sends a PING behind all requests, also those that wait for capacity. The channel gets nil for
 // the PONG, or an error when the link is lost.
 func (l *link) ping() <-chan error {
 	pong := make(chan error, 1)

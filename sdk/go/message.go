@@ -237,7 +237,7 @@ type MailboxInfo struct {
 	Bytes     int64
 	LastMsgID int64
 	Groups    []GroupInfo
-	// RemovedMsgID: to make room, the broker has removed acknowledged messages up to this id.
+	// RemovedMsgID: to make space, the broker has removed acknowledged messages up to this id.
 	RemovedMsgID int64
 	// Retention and GroupKeep are settings: see MailboxOptions.
 	Retention string

@@ -236,7 +236,7 @@ func (c *commands) upload(
 // readUpTo returns fewer bytes only at the end of the content. With io.ReadFull, the io.ErrUnexpectedEOF of a source that was cut
 // off would look like this end.
 func readUpTo(content io.Reader, size int) ([]byte, error) {
-	data := make([]byte, size, size+aes.BlockSize) // with room for the tag of a sealed part
+	data := make([]byte, size, size+aes.BlockSize) // with space for the tag of a sealed part
 	for filled := 0; filled < size; {
 		count, err := content.Read(data[filled:])
 		if filled += count; err == io.EOF {

@@ -388,7 +388,7 @@ func (t *RunningTask) finish(err error) error {
 
 // complete reports the result. It returns false if the message still needs an ordinary acknowledgement.
 //
-// The work is done, so this waits while the broker has no room. If the broker can never accept the result, another run would
+// The work is done, so this waits while the broker has no capacity. If the broker can never accept the result, another run would
 // not help: the error is a *TaskFailed.
 func (t *RunningTask) complete(ctx context.Context, result any) (bool, error) {
 	sends := t.takeSends()

@@ -218,17 +218,17 @@ func (s *stepStore) items(
 	ctx context.Context,
 	rows []*queuedRow,
 ) (items []rowItem, headers map[string]string, err error) {
-	room := min(inlineValueBytesMax, s.task.client.inlineBytesMax())
+	bytesLeft := min(inlineValueBytesMax, s.task.client.inlineBytesMax())
 	for _, each := range rows[:min(len(rows), requestRowsMax)] {
 		item, err := s.item(each.row)
 		if err != nil {
 			return items, nil, err
 		}
 		item.rowExtras = each.extras
-		if room -= len(item.Value); len(items) > 0 && (room < 0 || len(item.sends) > 0) {
+		if bytesLeft -= len(item.Value); len(items) > 0 && (bytesLeft < 0 || len(item.sends) > 0) {
 			break
 		}
-		if room < 0 {
+		if bytesLeft < 0 {
 			object, err := s.task.upload(
 				ctx,
 				bytes.NewReader(item.Value),

@@ -79,8 +79,8 @@ type storedError struct {
 
 func storeError(err error) *storedError { return storeErrorTree(err, Ptr(errorsMax)) }
 
-func storeErrorTree(err error, room *int) *storedError {
-	*room--
+func storeErrorTree(err error, errorsLeft *int) *storedError {
+	*errorsLeft--
 	stored := &storedError{
 		Type:    typeName(reflect.TypeOf(err)),
 		Message: errorText(err),
@@ -112,8 +112,8 @@ func storeErrorTree(err error, room *int) *storedError {
 	}
 	stored.HasMore = value.NumMethod() > methods
 	for _, cause := range causes {
-		if cause != nil && *room > 0 {
-			stored.Causes = append(stored.Causes, storeErrorTree(cause, room))
+		if cause != nil && *errorsLeft > 0 {
+			stored.Causes = append(stored.Causes, storeErrorTree(cause, errorsLeft))
 		}
 	}
 	return stored

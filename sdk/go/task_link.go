@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	roomLimit      = time.Hour // how long finished work waits for a broker that cannot store its result
+	spaceLimit     = time.Hour // how long finished work waits for a broker that cannot store its result
 	referenceBytes = 1024      // a smaller snapshot gains nothing as an object
 )
 
@@ -175,8 +175,8 @@ func (t *RunningTask) command(
 	into any,
 	name string,
 ) error {
-	waitsForRoom := body["steps"] != nil // the work in a step is finished, as that in a result is
-	return t.repeatWith(ctx, waitsForRoom, func(lease *lease) error {
+	waitsForSpace := body["steps"] != nil // the work in a step is finished, as that in a result is
+	return t.repeatWith(ctx, waitsForSpace, func(lease *lease) error {
 		body["fence"] = lease.fence
 		if name == "TASK.UPDATE" {
 			body["ack_wait_ms"] = lease.length.Milliseconds()
@@ -219,7 +219,7 @@ func (t *RunningTask) hasBacklog() bool {
 }
 
 // repeat sends a request, and repeats it until the broker has replied or the lease has ended. After the end of the function,
-// it also waits for a broker whose disk or mailbox is full, for up to roomLimit. It always waits
+// it also waits for a broker whose disk or mailbox is full, for up to spaceLimit. It always waits
 // for a rate limit, because the broker reports one only for a request that can pass later.
 func (t *RunningTask) repeat(ctx context.Context, request func(*lease) error) error {
 	return t.repeatWith(ctx, false, request)
@@ -227,7 +227,7 @@ func (t *RunningTask) repeat(ctx context.Context, request func(*lease) error) er
 
 func (t *RunningTask) repeatWith(
 	ctx context.Context,
-	waitsForRoom bool,
+	waitsForSpace bool,
 	request func(*lease) error,
 ) error {
 	start := time.Now()
@@ -248,9 +248,9 @@ func (t *RunningTask) repeatWith(
 			t.stop(err)
 		}
 		failure := (*Error)(nil)
-		canWait := (waitsForRoom || t.hasEnded.Load()) && time.Since(start) < roomLimit
-		hasNoRoom := canWait && errors.As(err, &failure) && !errors.Is(err, ErrRequest)
-		isTemporary := errors.Is(err, ErrUnavailable) || hasNoRoom
+		canWait := (waitsForSpace || t.hasEnded.Load()) && time.Since(start) < spaceLimit
+		hasNoSpace := canWait && errors.As(err, &failure) && !errors.Is(err, ErrRequest)
+		isTemporary := errors.Is(err, ErrUnavailable) || hasNoSpace
 		pause := pauses.next()
 		if errors.As(err, &failure) && failure.RetryAfter > 0 {
 			isTemporary, pause = true, max(pause, failure.RetryAfter)

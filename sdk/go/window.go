@@ -104,16 +104,16 @@ func (w *window) wantedSize() int {
 		(w.isFull && w.size == w.sizeMax && soon > w.size) {
 		return 0
 	}
-	room := min(soon, w.sizeMax)
+	capacity := min(soon, w.sizeMax)
 	if w.size == 0 || 2*soon < w.size {
-		return room - inflight.outside(w)
+		return capacity - inflight.outside(w)
 	}
 	least := min(2*w.size, w.sizeMax) // a smaller step is not worth a request
 	if w.size < inflight.workers {
 		least = w.size + 1
 	}
-	if w.isFull && room >= least {
-		if larger := room - inflight.outside(w); larger >= least {
+	if w.isFull && capacity >= least {
+		if larger := capacity - inflight.outside(w); larger >= least {
 			return larger
 		}
 	}

@@ -1,10 +1,10 @@
 package mq9
 
-// The bytes of a link that wait for its socket, and the requests that wait for room among them.
+// The bytes of a link that wait for its socket, and the requests that wait for capacity among them.
 //
 // nats.go holds one lock while it writes, and needs the same lock to answer a PING. On a slow link,
 // it would stop reading, and no caller could give up. So it writes to this queue, which never
-// blocks. The limit applies earlier: a request reserves room before nats.go gets its bytes.
+// blocks. The limit applies earlier: a request reserves capacity before nats.go gets its bytes.
 
 import (
 	"container/list"
@@ -30,7 +30,7 @@ type writeQueue struct {
 	waiting       list.List
 }
 
-// reservation is a request that waits for room.
+// reservation is a request that waits for capacity.
 type reservation struct {
 	sizeBytes int
 	granted   chan struct{}
@@ -81,11 +81,11 @@ func (q *writeQueue) writeTo(socket io.Writer) {
 	}
 }
 
-// reserve waits for room, behind all earlier calls. Unless it returns an error, the caller writes
+// reserve waits for capacity, behind all earlier calls. Unless it returns an error, the caller writes
 // its request and then calls release.
 func (q *writeQueue) reserve(ctx context.Context, sizeBytes int) (err error) {
 	q.mu.Lock()
-	if q.waiting.Len() == 0 && q.hasRoom(sizeBytes) {
+	if q.waiting.Len() == 0 && q.hasCapacity(sizeBytes) {
 		q.reservedBytes += sizeBytes
 		q.mu.Unlock()
 		return nil
@@ -121,8 +121,8 @@ func (q *writeQueue) release(sizeBytes int) {
 	q.grantNext()
 }
 
-// hasRoom lets a request of any size into an empty queue. The caller holds the lock.
-func (q *writeQueue) hasRoom(sizeBytes int) bool {
+// hasCapacity lets a request of any size into an empty queue. The caller holds the lock.
+func (q *writeQueue) hasCapacity(sizeBytes int) bool {
 	usedBytes := q.unsentBytes + q.reservedBytes
 	return usedBytes == 0 || usedBytes+sizeBytes <= writeQueueBytesMax
 }
@@ -133,7 +133,7 @@ func (q *writeQueue) grantNext() {
 	if first == nil || q.reservedBytes > 0 {
 		return
 	}
-	if next := first.Value.(*reservation); q.hasRoom(next.sizeBytes) {
+	if next := first.Value.(*reservation); q.hasCapacity(next.sizeBytes) {
 		q.waiting.Remove(first)
 		q.reservedBytes += next.sizeBytes
 		close(next.granted)

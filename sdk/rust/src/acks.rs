@@ -216,7 +216,7 @@ impl Consumer {
             async move { consumer.send_ack(&client, &lease, &messages).await }
         }));
         let results = results.await;
-        self.has_room.set();
+        self.has_capacity.set();
         results
             .into_iter()
             .collect::<Result<(), _>>()

@@ -21,9 +21,9 @@ pub(crate) fn argument_digests(secret: &str, name: &str, value: &Value) -> Argum
     let mut pending = VecDeque::from([(name.to_owned(), value, 0)]);
     let mut digests = Arguments::new();
     while let Some((path, part, depth)) = pending.pop_front() {
-        let room = COUNT_MAX - digests.len() - pending.len();
+        let count_left = COUNT_MAX - digests.len() - pending.len();
         let fields = if depth < DEPTH_MAX {
-            fields_of(part, room)
+            fields_of(part, count_left)
         } else {
             Vec::new()
         };

@@ -651,7 +651,7 @@ impl Shared {
         }
     }
 
-    /// Watch a link, and send the requests that wait for room in its write queue.
+    /// Watch a link, and send the requests that wait for capacity in its write queue.
     async fn until_silent(self: Arc<Self>, outbox: Arc<Outbox>, silence: Duration) {
         let is_wanted = |token| self.pending().contains_key(&token);
         let on_failure = |token, failure| {

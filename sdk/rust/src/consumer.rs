@@ -62,7 +62,7 @@ pub(crate) struct Consumer {
     turns: Option<Arc<Turns>>, // in a loop over a pattern, for the consumer of the pattern and its members
     this: Weak<Self>,
     arrivals: Notify, // wakes one worker for each message, and all of them at the end
-    pub has_room: Event, // also set at the end
+    pub has_capacity: Event, // also set at the end
     pub has_returned: Event, // a message, since the window was opened
     version: String,  // a random one lets each new worker try a paused task once
     pub is_stopping: Event,
@@ -150,7 +150,7 @@ impl Consumer {
             turns,
             this: this.clone(),
             arrivals: Notify::new(),
-            has_room: Event::new(),
+            has_capacity: Event::new(),
             has_returned: Event::new(),
             is_stopping: Event::new(),
             drain_deadline: DrainDeadline::default(),
@@ -242,7 +242,7 @@ impl Consumer {
     fn stop_fetching(&self) {
         self.is_stopping.set();
         self.arrivals.notify_waiters();
-        self.has_room.set();
+        self.has_capacity.set();
         self.request_turn();
     }
 
@@ -340,16 +340,16 @@ impl Consumer {
                 let state = self.state();
                 let count = state.inflight.fetch_size();
                 if count == 0 {
-                    self.has_room.clear();
+                    self.has_capacity.clear();
                 }
                 (count, state.inflight.has_buffered())
             };
             if self.is_stopping.happened() {
-                return; // it may have happened before `has_room` was cleared
+                return; // it may have happened before `has_capacity` was cleared
             }
             if count == 0 {
                 // Until a worker takes a message, or until the buffered messages have waited too long.
-                self.has_room
+                self.has_capacity
                     .wait_for(if is_buffering { STALLED } else { Duration::MAX })
                     .await;
                 continue;
@@ -631,7 +631,7 @@ impl Consumer {
                 }
                 message.map(|message| (state.inflight.is_finished(&message), message))
             };
-            self.has_room.set();
+            self.has_capacity.set();
             match taken {
                 Some((true, message)) => self.on_handled(message.handled(), &message.fence, true),
                 Some((false, mut message)) => {
@@ -674,7 +674,7 @@ impl Consumer {
             &self.acks.has_work
         }
         .set();
-        self.has_room.set();
+        self.has_capacity.set();
     }
 
     /// The message goes back to the group. Returns its lease, or `None` if another worker has the message.
@@ -684,7 +684,7 @@ impl Consumer {
             .inflight
             .on_returned(msg_id, Instant::now());
         self.has_returned.set();
-        self.has_room.set();
+        self.has_capacity.set();
         lease
     }
 
@@ -708,7 +708,7 @@ impl Consumer {
     pub async fn on_delivery_paused(&self) {
         self.return_buffered();
         self.return_unhandled(Duration::ZERO).await;
-        self.has_room.set();
+        self.has_capacity.set();
     }
 
     /// The broker knows the outcome of a message, so it needs no acknowledgement.
@@ -720,7 +720,7 @@ impl Consumer {
         state.inflight.on_returned(msg_id, Instant::now());
         state.inflight.on_acknowledged(msg_id);
         drop(state);
-        self.has_room.set();
+        self.has_capacity.set();
     }
 
     /// The lease of an attempt, or `None` if its message is lost or acknowledged.
@@ -769,7 +769,7 @@ impl Consumer {
             self.acks.result_of(message.msg_id, &self.ended)
         };
         self.acks.has_work.set();
-        self.has_room.set();
+        self.has_capacity.set();
         result.await.unwrap_or_else(|_| {
             Err(Error::unavailable(
                 "the consumer ended before the acknowledgement",

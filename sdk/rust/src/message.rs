@@ -639,7 +639,7 @@ pub struct MailboxInfo {
     pub bytes: i64,
     pub last_msg_id: i64,
     pub groups: Vec<GroupInfo>,
-    /// To make room, the broker has removed acknowledged messages up to this id.
+    /// To make space, the broker has removed acknowledged messages up to this id.
     pub removed_msg_id: i64,
     pub retention: String,
     pub group_keep: Duration,

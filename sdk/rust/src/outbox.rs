@@ -44,14 +44,14 @@ struct State {
 }
 
 impl State {
-    /// Count the frame, unless the queue has no room for it.
+    /// Count the frame, unless the queue has no capacity for it.
     fn reserve(&mut self, frame: &Frame) -> bool {
         let total = self.queued_bytes + frame.payload.len() + FRAME_OVERHEAD_BYTES;
-        let has_room = self.queued_bytes == 0 || total <= QUEUE_BYTES_MAX;
-        if has_room {
+        let has_capacity = self.queued_bytes == 0 || total <= QUEUE_BYTES_MAX;
+        if has_capacity {
             self.queued_bytes = total;
         }
-        has_room
+        has_capacity
     }
 }
 

@@ -210,7 +210,7 @@ impl StepStore {
 
     /// The rows for one request. Only its first row can have messages, and a row with an object is alone.
     async fn items(&self, rows: &[Queued]) -> Result<(Vec<Value>, Headers), Error> {
-        let (mut items, mut room) = (
+        let (mut items, mut bytes_left) = (
             Vec::new(),
             INLINE_BYTES_MAX.min(self.link.client().core.connection.payload_max() / 2),
         );
@@ -225,15 +225,15 @@ impl StepStore {
                 item[name] = time;
             }
             let json = long_numbers::json_text(&item["value"]);
-            if !items.is_empty() && (json.len() > room || extras.sends.is_some()) {
+            if !items.is_empty() && (json.len() > bytes_left || extras.sends.is_some()) {
                 break;
             }
-            if json.len() > room {
+            if json.len() > bytes_left {
                 let reference = Box::pin(self.link.upload_json(json)).await?;
                 item["value"] = reference.to_value();
                 return Ok((vec![item], [(OBJECT.into(), reference.header())].into()));
             }
-            room -= json.len();
+            bytes_left -= json.len();
             items.push(item);
         }
         Ok((items, Headers::new()))

@@ -608,13 +608,15 @@ async fn start(
         && !replace(&mut run.state().children.is_watched, true)
     {
         let run = run.clone();
-        tokio::spawn(async move { either(make_room_when_blocked(&run), run.waits.closed()).await });
+        tokio::spawn(
+            async move { either(give_up_place_when_blocked(&run), run.waits.closed()).await },
+        );
     }
     Ok((link.client().submitted(&address, &reply, seal)?, reply))
 }
 
 /// A run that cannot end while it waits must not stop its agent, for example while a child waits for a person.
-async fn make_room_when_blocked(run: &Run) -> Result<(), Error> {
+async fn give_up_place_when_blocked(run: &Run) -> Result<(), Error> {
     let mut pause = FIRST_CHECK;
     loop {
         sleep(pause).await;

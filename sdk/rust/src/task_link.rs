@@ -36,7 +36,7 @@ use crate::values::{JSON, TEXT};
 use crate::wire::{VALUES, milliseconds, short_reason};
 
 const REFERENCE_BYTES: usize = 1024; // a smaller snapshot gains nothing as an object
-const ROOM_WAIT: Duration = Duration::from_secs(3600); // for a broker that cannot store finished work
+const SPACE_WAIT: Duration = Duration::from_secs(3600); // for a broker that cannot store finished work
 const WATCH_AFTER: Duration = Duration::from_millis(500); // a cancellation would not stop a shorter run earlier
 const FINAL_CODES: [&str; 4] = [
     "INVALID_REQUEST",
@@ -673,7 +673,7 @@ impl Link {
                     sleep(failure.retry_after().unwrap_or_default()).await;
                 }
                 Err(Error::Capacity(reason))
-                    if is_finished_work() && start.elapsed() < ROOM_WAIT =>
+                    if is_finished_work() && start.elapsed() < SPACE_WAIT =>
                 {
                     warn!(
                         "cannot store the result for message {}: {reason}; retrying",

@@ -126,7 +126,7 @@ impl Window {
             let inflight = &consumer.state().inflight;
             self.earlier.retain(|id| inflight.leases.contains_key(id));
             if !self.earlier.is_empty() {
-                consumer.has_room.clear();
+                consumer.has_capacity.clear();
             }
             // The broker may not know of a returned message. That would keep its place until the end of its lease.
             let must_close = consumer.is_stopping.happened() || consumer.has_returned.happened();
@@ -177,9 +177,9 @@ impl Window {
     /// Take the next replies, or wait until the window may need another size. An idle one waits without a limit.
     async fn wait(&mut self) {
         let (consumer, has_earlier) = (&self.consumer, !self.earlier.is_empty());
-        let has_room = async {
+        let has_capacity = async {
             if has_earlier {
-                consumer.has_room.wait().await
+                consumer.has_capacity.wait().await
             } else {
                 pending().await
             }
@@ -194,7 +194,7 @@ impl Window {
                 consumer.is_stopping.wait(),
                 consumer.has_returned.wait_for(time),
             ),
-            has_room,
+            has_capacity,
         );
         for reply in either(self.request.replies(), changed)
             .await

@@ -298,7 +298,7 @@ impl Consumer {
     fn add_workers(&self, count: isize) {
         self.state().inflight.add_workers(count);
         self.has_returned.set(); // closes a window, which has the wrong size
-        self.has_room.set();
+        self.has_capacity.set();
     }
 
     async fn process(self: &Arc<Self>, link: &Arc<Link>) {

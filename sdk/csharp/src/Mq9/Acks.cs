@@ -8,7 +8,7 @@ namespace Mq9;
 /// sender <i>confirms</i> such acknowledgements together: after half a second, or when there are many. If the connection breaks
 /// before, it sends them again as ordinary ones.</para>
 /// </remarks>
-internal sealed class AckSender(Mq9Client client, InflightMessages inflight, Action onRoom)
+internal sealed class AckSender(Mq9Client client, InflightMessages inflight, Action onCapacity)
 {
     private const int ReportedMax = 200; // acknowledgements that are not confirmed
 
@@ -133,7 +133,7 @@ internal sealed class AckSender(Mq9Client client, InflightMessages inflight, Act
             }
             finally
             {
-                onRoom();
+                onCapacity();
             }
         }
     }

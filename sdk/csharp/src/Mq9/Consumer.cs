@@ -23,7 +23,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
     private readonly List<(Outcome Outcome, Returned Message)> _unhandled = [];
     private bool _hasStarted;
     private readonly SemaphoreSlim _hasMessages = new(0); // a message wakes only one worker; at the end, each wakes the next
-    private readonly Signal _hasRoom = new(); // also set at the end
+    private readonly Signal _hasCapacity = new(); // also set at the end
     private readonly Signal _isStopping = new();
     private TimeSpan? _drainStart;
     private TimeSpan? _drainEnd; // then the functions are canceled
@@ -51,7 +51,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
         (Client, MailAddress, Options, _function) = (client, mailAddress, options, function);
         _inflight = new(Math.Min(options.NumMsgs, FetchMessagesMax), options.Concurrency);
         _closed = new(CloseOnceAsync);
-        _acks = new(client, _inflight, OnRoom);
+        _acks = new(client, _inflight, OnCapacity);
         _workers = function is null ? null : new(this, function);
     }
 
@@ -173,7 +173,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             }
         }
         _acks.Wake();
-        OnRoom();
+        OnCapacity();
         if (durable is not null)
         {
             return await durable.WaitAsync(cancellation).ConfigureAwait(false);
@@ -211,7 +211,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
                     ? null
                     : _inflight.OnReturned(message.MsgId, Clock.Now);
         }
-        OnRoom();
+        OnCapacity();
         if (lease is null && (message.IsOverdue || message.Fence.Length == 0 || _acks.HasEnded))
         {
             return;
@@ -294,7 +294,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
                     // Other workers have taken these messages.
                 }
             }
-            OnRoom();
+            OnCapacity();
             if (message is not null && Sealer.Refusal(message, Options.SealedOnly) is { } reason)
             {
                 await RefuseAsync(message, reason).ConfigureAwait(false);
@@ -358,7 +358,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
                 _inflight.OnKept(message.MsgId, Clock.Now);
             }
         }
-        OnRoom();
+        OnCapacity();
     }
 
     /// <summary>The broker knows the outcome of a message. A dropped one has none, and the broker may deliver it again.</summary>
@@ -385,7 +385,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
         {
             _window?.End(); // the broker may still count the message, so it would keep its place in the window
         }
-        OnRoom();
+        OnCapacity();
     }
 
     /// <summary>A run waits for a subtask in the same mailbox. Without another worker, it could wait for ever.</summary>
@@ -402,10 +402,10 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             _inflight.Workers += change;
         }
         _window?.End(); // it has the size for the earlier number
-        _hasRoom.Set();
+        _hasCapacity.Set();
     }
 
-    internal void WakeFetching() => _hasRoom.Set();
+    internal void WakeFetching() => _hasCapacity.Set();
 
     /// <summary>Messages of a window have arrived. Those of a broker without windows have no subject for an outcome.</summary>
     internal void OnPushed(Window window, Message[] messages, string outcome)
@@ -418,7 +418,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
                 || _inflight.IsUnbuffered
             )
             {
-                _hasRoom.Set();
+                _hasCapacity.Set();
             }
         }
         if (window.IsClosed && _isStopping.IsSet) // the task that fetches may have ended
@@ -443,7 +443,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
     {
         _isStopping.Set();
         _hasMessages.Release();
-        _hasRoom.Set();
+        _hasCapacity.Set();
         _loop?.RequestTurn(this);
         if (!Interlocked.Exchange(ref _hasStarted, true))
         {
@@ -540,7 +540,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
                     );
                     continue;
                 }
-                var count = await WaitForRoomAsync().ConfigureAwait(false);
+                var count = await WaitForCapacityAsync().ConfigureAwait(false);
                 if (
                     count == 0
                     || (
@@ -603,7 +603,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
         || !info.Groups.Any(group => group.Name == Options.GroupName && group.Lag > group.Unacked);
 
     /// <summary>How many messages the next FETCH requests, or 0 at the end.</summary>
-    private async Task<int> WaitForRoomAsync()
+    private async Task<int> WaitForCapacityAsync()
     {
         while (!_isStopping.IsSet)
         {
@@ -617,7 +617,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
                     Math.Min(_inflight.FetchSize(), FetchMessagesMax),
                     _inflight.IsBuffering
                 );
-                _hasRoom.Clear();
+                _hasCapacity.Clear();
                 _inflight.OnFetchSent();
             }
             await ReturnUnhandledAsync(TimeSpan.Zero).ConfigureAwait(false);
@@ -627,7 +627,9 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             }
             await (
                 (
-                    isBuffering ? _hasRoom.WaitAsync(InflightMessages.Stalled) : _hasRoom.Task
+                    isBuffering
+                        ? _hasCapacity.WaitAsync(InflightMessages.Stalled)
+                        : _hasCapacity.Task
                 ).ConfigureAwait(false)
             );
         }
@@ -653,7 +655,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             int size;
             lock (Gate)
             {
-                _hasRoom.Clear();
+                _hasCapacity.Clear();
                 GiveUp(Outcome.Release, _inflight.StopWaiting(Clock.Now));
                 _inflight.OnFetchSent(); // no reply to an earlier FETCH is on its way
                 if (_unhandled.Count > 0) // an open window would get returned messages again
@@ -669,7 +671,9 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             if (!window.IsOver && !_isStopping.IsSet)
             {
                 await (
-                    window.IsIdle ? _hasRoom.Task : _hasRoom.WaitAsync(InflightMessages.Stalled)
+                    window.IsIdle
+                        ? _hasCapacity.Task
+                        : _hasCapacity.WaitAsync(InflightMessages.Stalled)
                 ).ConfigureAwait(false);
             }
         }
@@ -739,11 +743,11 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
     }
 
     /// <summary>A message was taken or handled.</summary>
-    private void OnRoom()
+    private void OnCapacity()
     {
         if (_window is not { IsSteady: true })
         {
-            _hasRoom.Set();
+            _hasCapacity.Set();
         }
     }
 
@@ -755,7 +759,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             GiveUp(Outcome.Release, _inflight.ClearBuffer());
         }
         await ReturnUnhandledAsync(TimeSpan.Zero).ConfigureAwait(false);
-        _hasRoom.Set();
+        _hasCapacity.Set();
     }
 
     /// <summary>Ends the consumer with an error that a retry cannot fix.</summary>
@@ -792,7 +796,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             );
         }
         _workers?.StopFunction(msgId);
-        _hasRoom.Set();
+        _hasCapacity.Set();
     }
 
     /// <summary>Returns messages to the group, so that other members do not have to wait until the leases expire.</summary>

@@ -179,7 +179,7 @@ public sealed partial class Mq9Client
         return await SubmitAsync(message, cancellationToken).ConfigureAwait(false);
     }
 
-    /// <summary>Sends the request for a part when the client has room for it. Its deadline begins then.</summary>
+    /// <summary>Sends the request for a part when the client has capacity for it. Its deadline begins then.</summary>
     internal async Task<T> TransferAsync<T>(
         Request request,
         JsonTypeInfo<T> type,

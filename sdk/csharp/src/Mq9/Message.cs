@@ -317,7 +317,7 @@ public sealed record GroupInfo(string Name, long Lag, long Unacked, DateTimeOffs
 /// <param name="Bytes">The size of its messages.</param>
 /// <param name="LastMsgId">The id of the latest message.</param>
 /// <param name="Groups">Its consumer groups.</param>
-/// <param name="RemovedMsgId">To make room, the broker has removed acknowledged messages up to this id.</param>
+/// <param name="RemovedMsgId">To make space, the broker has removed acknowledged messages up to this id.</param>
 /// <param name="Retention">How long acknowledged messages stay.</param>
 /// <param name="GroupKeep">The time after which the broker removes a group that no client uses.</param>
 /// <param name="Agent">The name of the agent that it belongs to.</param>

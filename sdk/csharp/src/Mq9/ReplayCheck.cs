@@ -61,7 +61,7 @@ internal sealed class ReplayCheck(
     public Lease? LeaseOf(Message message) =>
         new(address, Consumer.DefaultGroup, "", null, (_, _) => { });
 
-    public void MakeRoom() { }
+    public void AddWorker() { }
 
     public void OnSuspended(Message message) { }
 

@@ -65,7 +65,7 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
 
     public Lease? LeaseOf(Message message) => consumer.LeaseOf(message);
 
-    public void MakeRoom() => consumer.AddWorker();
+    public void AddWorker() => consumer.AddWorker();
 
     public void OnSuspended(Message message) => consumer.OnReported(message, isDropped: false);
 

@@ -19,7 +19,7 @@ use crate::wire::unix_ms;
 pub(super) const START: &str = ":start";
 const ID_DIGITS: usize = 12;
 
-/// INVALID_REQUEST unless the name leaves room for the suffixes of its rows.
+/// INVALID_REQUEST unless the name leaves space for the suffixes of its rows.
 pub(super) fn check_form_name(name: &str, call: &str) -> Result<(), Error> {
     check_name(name, call)?;
     let bytes_max = NAME_BYTES_MAX - START.len();

@@ -28,7 +28,7 @@ internal static class Decisions
     /// </summary>
     public static bool CanRecord(Run run) => run.Link.HasTask && run.Step is null;
 
-    /// <summary>Throws INVALID_REQUEST unless the name leaves room for its suffixes.</summary>
+    /// <summary>Throws INVALID_REQUEST unless the name leaves space for its suffixes.</summary>
     public static void CheckName(string name, string form)
     {
         CallNames.CheckName(name, form);

@@ -288,7 +288,7 @@ internal sealed partial class Exchange(
             );
         }
         RequestSent.Set();
-        if (link.Outbox.HasRoom)
+        if (link.Outbox.HasCapacity)
         {
             link.Write(Frames.Publish(request.Subject, replySubject, header, request.Payload.Span));
             return;

@@ -11,7 +11,7 @@ internal interface IDeferredFrame
 
 /// <summary>What one link has not written yet, in order. Only its writer takes from it.</summary>
 /// <remarks>
-/// Requests become frames only while the queue has room. Later ones keep their place, but are
+/// Requests become frames only while the queue has capacity. Later ones keep their place, but are
 /// copied when their turn comes. So a slow link needs bounded memory, and a request whose call has
 /// ended meanwhile never reaches the broker.
 /// </remarks>
@@ -28,7 +28,7 @@ internal sealed class WriteQueue
     /// <summary>How many frames it has got so far.</summary>
     public long AddedCount => Volatile.Read(ref _addedCount);
 
-    public bool HasRoom => Volatile.Read(ref _bytes) < CopiedBytesMax;
+    public bool HasCapacity => Volatile.Read(ref _bytes) < CopiedBytesMax;
 
     public void Add(byte[] frame) => Add(new Entry(frame, null, frame.Length));
 

@@ -26,8 +26,8 @@ internal static class CallArguments
         }
         while (pending.TryDequeue(out var part))
         {
-            var room = CountMax - digests.Count - pending.Count;
-            if (part.Depth < DepthMax && FieldsOf(part.Value, room) is [_, ..] fields)
+            var countLeft = CountMax - digests.Count - pending.Count;
+            if (part.Depth < DepthMax && FieldsOf(part.Value, countLeft) is [_, ..] fields)
             {
                 foreach (var (path, value) in fields)
                 {

@@ -446,7 +446,7 @@ internal sealed class Subtasks(Run run)
         }
         else if (Link.Place.YieldsPlace && !Interlocked.Exchange(ref _isWatched, true))
         {
-            _ = MakeRoomWhenBlockedAsync();
+            _ = GiveUpPlaceWhenBlockedAsync();
         }
         var child = Client.Submitted(
             message,
@@ -501,7 +501,7 @@ internal sealed class Subtasks(Run run)
     }
 
     /// <summary>A run that cannot end while it waits must not stop its agent, for example while a child asks a person.</summary>
-    private async Task MakeRoomWhenBlockedAsync()
+    private async Task GiveUpPlaceWhenBlockedAsync()
     {
         for (var pause = FirstCheck; ; pause = Clock.Min(2 * pause, CheckMax))
         {

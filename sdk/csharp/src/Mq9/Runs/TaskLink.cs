@@ -18,7 +18,7 @@ internal interface IWorkplace
     /// <summary>The mailbox, as the program has named it.</summary>
     string MailAddress { get; }
 
-    /// <summary>Whether a parent also makes room when its subtasks are blocked.</summary>
+    /// <summary>Whether a parent also adds a worker when its subtasks are blocked.</summary>
     bool YieldsPlace { get; }
 
     /// <summary>How long a run waits before it gives its task back to the broker.</summary>
@@ -48,7 +48,7 @@ internal interface IWorkplace
     Lease? LeaseOf(Message message);
 
     /// <summary>Provides another worker, for example for a subtask in the same mailbox.</summary>
-    void MakeRoom();
+    void AddWorker();
 
     /// <summary>The broker has the task back, and may continue it at once.</summary>
     void OnSuspended(Message message);
@@ -79,7 +79,7 @@ internal sealed class TaskLink(IWorkplace place, Message message)
 {
     private const int ReferenceBytes = 1024; // a smaller snapshot gains nothing as an object
 
-    private static readonly TimeSpan RoomLimit = TimeSpan.FromHours(1); // how long finished work waits for a full broker
+    private static readonly TimeSpan SpaceLimit = TimeSpan.FromHours(1); // how long finished work waits for a full broker
 
     private readonly CancellationTokenSource _stop = new();
     private readonly Lock _placeGate = new();
@@ -146,7 +146,7 @@ internal sealed class TaskLink(IWorkplace place, Message message)
         {
             if (!LeavePlace())
             {
-                place.MakeRoom();
+                place.AddWorker();
             }
         }
     }
@@ -369,7 +369,7 @@ internal sealed class TaskLink(IWorkplace place, Message message)
                 );
             },
             cancellation,
-            waitsForRoom: command.Body["steps"] is not null
+            waitsForSpace: command.Body["steps"] is not null
         ); // the work in a step is finished, as that in a result is
 
     /// <summary>Sends a command that needs no fencing token, about a task of this mailbox.</summary>
@@ -411,12 +411,12 @@ internal sealed class TaskLink(IWorkplace place, Message message)
     /// <summary>Repeats a request until the broker has replied, or the lease has ended.</summary>
     /// <remarks>
     /// After the end of the function, the work is done, so this also waits for a broker that has no
-    /// room. It always waits for a rate limit, whose refusal would otherwise fail the task.
+    /// capacity. It always waits for a rate limit, whose refusal would otherwise fail the task.
     /// </remarks>
     public async Task<T> RepeatAsync<T>(
         Func<Lease, Task<T>> request,
         CancellationToken cancellation,
-        bool waitsForRoom = false
+        bool waitsForSpace = false
     )
     {
         var start = Clock.Now;
@@ -450,9 +450,9 @@ internal sealed class TaskLink(IWorkplace place, Message message)
             catch (Mq9Exception failure)
                 when (failure is UnavailableException
                         ? failure.Retryable
-                        : (HasEnded || waitsForRoom)
+                        : (HasEnded || waitsForSpace)
                             && failure is not RequestException
-                            && Clock.Now - start < RoomLimit
+                            && Clock.Now - start < SpaceLimit
                 )
             {
                 Client.Log.Verbose(

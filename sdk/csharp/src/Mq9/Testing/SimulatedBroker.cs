@@ -144,7 +144,7 @@ internal sealed class SimulatedBroker : IWorkplace
 
     public Lease? LeaseOf(Message message) => _lease;
 
-    public void MakeRoom() { }
+    public void AddWorker() { }
 
     public void OnSuspended(Message message) { }
 
