@@ -1,4 +1,4 @@
-# Alerts for Prometheus. docs/run/operate.md describes the metrics, and what to do.
+# Alerts for Prometheus. docs/reference/monitoring.md#alerts says what to do for each.
 groups:
   - name: mq9
     rules:

@@ -63,12 +63,14 @@ NOT_RUN: Final = {
         "federation: Using remote agents",
         "federation: Differences from a local task",
         "federation: Slow links",
+        "operate: Logs",
         "operate: Overload and backpressure",
         "secrets",
         "security",
         "security: Hardening the broker",
         "security: Prompt injection",
         "security: Report a vulnerability",
+        "security: Supply chain and compliance",
         "security: Telemetry",
         "upgrading",
         "upgrading: Steps by release",
@@ -116,6 +118,9 @@ NOT_RUN: Final = {
     "The procedures for adding and removing brokers and for the rolling upgrade take its steps.": (
         "cluster: Rolling restart",
         "cluster: Replacing a failed disk",
+    ),
+    "The procedures for backups and for the restore take its steps.": (
+        "operate: Disaster recovery",
     ),
     "Its steps run in the sending cluster, which is new; see tests/features/federation.": (
         "federation: When a message does not arrive",

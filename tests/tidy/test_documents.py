@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+import yaml
 
 from broker_node.installed import COMMANDS, EXTENSIONS
 from broker_node.monitor.http import PAGES
@@ -81,6 +82,14 @@ def test_monitoring_pages_are_in_the_reference() -> None:
     text = (ROOT / "docs" / "reference" / "monitoring.md").read_text()
     added = [path for each in EXTENSIONS for path in getattr(each, "pages", ())]
     assert not [path for path in (*PAGES, *added, "/metrics") if f"`{path}`" not in text]
+
+
+def test_every_alert_has_its_severity_and_a_remedy_in_the_reference() -> None:
+    groups = yaml.safe_load((ROOT / "deploy" / "alerts.yml").read_text())["groups"]
+    rules = [rule for group in groups for rule in group["rules"]]
+    text = (ROOT / "docs" / "reference" / "monitoring.md").read_text()
+    rows = re.findall(r"(?m)^\| `(Mq9\w+)` \| (\w+) \| [^|]+ \| [^|]+ \|$", text)
+    assert sorted(rows) == sorted((rule["alert"], rule["labels"]["severity"]) for rule in rules)
 
 
 def test_every_port_is_in_the_table_for_firewalls() -> None:
