@@ -356,11 +356,14 @@ class Load:
                 self._changed.set()
 
     async def acknowledged(self, more: int, deadline_s: float = 60.0) -> None:
-        """Wait until the service has acknowledged this number of further writes."""
+        """Wait until the service has acknowledged this number of further writes.
+
+        The deadline is for each write, because their rate depends on the machine.
+        """
         total = len(self.done) + more
-        async with asyncio.timeout(deadline_s):
-            while len(self.done) < total:
-                self._changed.clear()
+        while len(self.done) < total:
+            self._changed.clear()
+            async with asyncio.timeout(deadline_s):
                 await self._changed.wait()
 
     def silence_after(self, start_s: float) -> float:
