@@ -18,7 +18,7 @@ import pytest
 
 import mq9
 from mq9.client.removed_module import helper
-from mq9.common.config.features import FEATURE_LEVEL
+from mq9.features import FEATURE_LEVEL
 from mq9.testing.server import MemoryServer
 
 
