@@ -7,6 +7,9 @@ that no client contacts gets no mailbox.
 
 The registration also reserves the address: CREATE asks the registry too, so that no other client
 gets the agent's mail (docs/design/routing.md#implicit-mailboxes).
+
+In a cluster, the answer takes time. A request for an existing mailbox does not wait, so those that
+wait must run as soon as the mailbox exists, or later ones would overtake them.
 """
 
 from __future__ import annotations
@@ -37,20 +40,17 @@ def create_missing(request: Request, run: Callable[[Request], None], reject: Don
     if partition.mailboxes.lookup(address) is not None:
         return False
 
-    def on_owner(owner: MailboxOwner | None) -> None:
-        try:
-            partition.check_open()
-            # A concurrent request may have created the mailbox by now.
-            if partition.mailboxes.lookup(address) is None:
-                if owner is None:
-                    reject(None)
-                    return
-                _create(partition, address, owner)
-        except Mq9Error as failure:
-            reject(failure)
-            return
+    def resume() -> None:
         if request.client.presence.is_connected or not request.needs_client:
             run(request)
+
+    def give_up(failure: Mq9Error | None) -> None:
+        if _stop_waiting(partition, address, resume):
+            reject(failure)
+
+    def on_owner(owner: MailboxOwner | None) -> None:
+        if resume in partition.awaiting_mailbox.get(address, ()):
+            _create_if_owned(partition, address, owner, give_up)
 
     def on_unknown() -> None:
         # After MAILBOX_NOT_FOUND, the sender would drop its message. With MQTT 3.1.1, it would even
@@ -58,16 +58,52 @@ def create_missing(request: Request, run: Callable[[Request], None], reject: Don
         reason = (
             "the mailbox does not exist, but some agents are out of reach and may own it, retry"
         )
-        reject(error("UNAVAILABLE", reason=reason))
+        give_up(error("UNAVAILABLE", reason=reason))
 
+    partition.awaiting_mailbox.setdefault(address, {})[resume] = None
     is_send = request.command.name == "MSG.SEND"
     try:
         request.broker.agents.find_mailbox_owner(
             address.decode("utf-8", "replace"), on_owner, on_unknown if is_send else None
         )
     except Mq9Error as failure:
-        reject(failure)
+        give_up(failure)
     return True
+
+
+def _create_if_owned(
+    partition: Partition, address: bytes, owner: MailboxOwner | None, give_up: Done
+) -> None:
+    """Create the mailbox of an agent and run the requests that wait for it, or call `give_up`."""
+    try:
+        partition.check_open()
+        # A concurrent request may have created the mailbox by now.
+        if partition.mailboxes.lookup(address) is None:
+            if owner is None:
+                give_up(None)
+                return
+            _create(partition, address, owner)
+    except Mq9Error as failure:
+        give_up(failure)
+        return
+    _resume_waiting(partition, address)
+
+
+def _stop_waiting(partition: Partition, address: bytes, resume: Callable[[], None]) -> bool:
+    """Remove a request from those that wait for a mailbox. Returns False if it has run already."""
+    waiting = partition.awaiting_mailbox.get(address, {})
+    if resume not in waiting:
+        return False
+    del waiting[resume]
+    if not waiting:
+        del partition.awaiting_mailbox[address]
+    return True
+
+
+def _resume_waiting(partition: Partition, address: bytes) -> None:
+    """Run the requests that wait for a mailbox, which exists."""
+    for resume in partition.awaiting_mailbox.pop(address, ()):
+        resume()
 
 
 def find_reservation(
@@ -80,20 +116,29 @@ def find_reservation(
     """
     partition, name = request.partition, address.decode("utf-8", "replace")
     is_agent_name = False
+    is_created = False
 
-    def on_owner(owner: MailboxOwner | None) -> None:
+    def try_create(owner: MailboxOwner | None) -> None:
+        nonlocal is_created
         try:
             partition.check_open()
             create(is_agent_name, owner)
         except Mq9Error as failure:
             request.fail(failure)
+        else:
+            is_created = True
 
-    resume = on_owner if partition.audit is None else partition.audit.bind(on_owner)
+    audited_create = try_create if partition.audit is None else partition.audit.bind(try_create)
+
+    def on_owner(owner: MailboxOwner | None) -> None:
+        audited_create(owner)
+        if is_created:
+            _resume_waiting(partition, address)
 
     def on_resolved(found: str) -> None:
         nonlocal is_agent_name
         is_agent_name = found not in ("", name)
-        request.broker.agents.find_mailbox_owner(name, resume)
+        request.broker.agents.find_mailbox_owner(name, on_owner)
 
     if address_of(name) == name:  # An agent with this name would have this very address.
         on_resolved(name)

@@ -123,6 +123,8 @@ class Partition:
         self._fence = secrets.randbits(62)
         self._is_closed = False
         self._timer = PartitionTimer(host, lambda: self.timers)
+        # By address, in their order: the requests that wait to learn who owns a missing mailbox.
+        self.awaiting_mailbox: dict[bytes, dict[Callable[[], None], None]] = {}
 
         # The two stores of mailboxes.
         self.durable = StorageBackend(

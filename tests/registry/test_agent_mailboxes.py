@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import pytest
 
+from broker_node.commands.all_brokers import Agents
+from broker_node.registry.clients import OnMailboxOwner
 from mq9.protocol.agent_names import address_of
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.mailbox.leaps import leap
@@ -283,3 +285,29 @@ def test_status_of_an_agent_that_has_disconnected_is_unknown(broker: InProcessBr
     again.command("AGENT.REPORT", {"name": "quiet"})
     leap(broker.loop, 3600)
     assert statuses()["quiet"] == "online"
+
+
+class SlowAgents:
+    """The registry of a cluster, which answers when the test says so."""
+
+    def __init__(self) -> None:
+        self.lookups: list[OnMailboxOwner] = []
+
+    def find_mailbox_owner(self, _address: str, done: OnMailboxOwner, _on_unknown=None) -> None:
+        self.lookups.append(done)
+
+
+def test_sends_behind_a_pipelined_create_keep_their_order(broker: InProcessBroker) -> None:
+    client = broker.client()
+    agents, slow = broker.broker.agents, SlowAgents()
+    broker.broker.agents = cast("Agents", slow)
+    client.publish("MAILBOX.CREATE", b'{"name": "orders"}')
+    client.publish("MSG.SEND.orders", b"first")
+    on_create, on_send = slow.lookups
+    on_create(None)
+    client.publish("MSG.SEND.orders", b"second")
+    on_send(None)
+    broker.broker.agents = agents
+    stored = client.command("MSG.QUERY.orders", {"encoding": "text"})["messages"]
+    assert [each["payload"] for each in stored] == ["first", "second"]
+    assert not broker.broker.partition.awaiting_mailbox
