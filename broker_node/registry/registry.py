@@ -101,6 +101,7 @@ from mq9.common.config import limits
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.settings import Settings
 from mq9.errors import Mq9Error, StorageError, error
+from mq9.protocol.schema_fields import INPUT_SCHEMA, SCHEMA_ONLY
 
 if TYPE_CHECKING:
     from broker_node.registry.vector_records import VectorRecord
@@ -165,7 +166,7 @@ class RegistryHost(NamedTuple):
 NO_HOST: Final = RegistryHost()
 
 
-@holds(for_requests="_staged _in_progress _pending _pending_bytes")
+@holds(for_requests="_staged _staged_reports _in_progress _pending _pending_bytes")
 class Registry:
     """All agents of this broker.
 
@@ -226,6 +227,8 @@ class Registry:
         self._last_order = 0
         # The newest accepted change of each name, until it is active. None is an UNREGISTER.
         self._staged: dict[str, _Pending | None] = {}
+        # The newest report of each agent, until it is durable.
+        self._staged_reports: dict[Agent, Report] = {}
         self._is_closed = False
         self._in_progress: set[_Pending] = set()
         self._pending = Shares(PENDING_MAX)  # registrations in progress
@@ -584,6 +587,9 @@ class Registry:
             status=body.status or "",
             body=_encode(body.fields),
         )
+        if SCHEMA_ONLY in body.fields:
+            last = self._last_report(agent, pending)
+            report = _with_schema_only(report, body, last, instance or last or registered)
         if len(report.body) > max(agent.report_bytes, _HEARTBEAT_BYTES):
             self._check_space(agent.account)
         if not agent.presence.is_connected:
@@ -651,6 +657,12 @@ class Registry:
             body=last.body if last is not None else b"{}",
         )
 
+    def _last_report(self, agent: Agent, pending: _Pending | None) -> Report | None:
+        """Return the newest accepted report since the registration, even if it is not durable."""
+        if pending is not None:
+            return pending.report
+        return self._staged_reports.get(agent) or read_report(self._store, agent.key)
+
     def _stage_report(self, change: AgentChange, report: Report, done: Done) -> None:
         """Write a report, unless only its time differs from the stored one."""
         agent, pending = change.agent, self._staged.get(change.agent.name)
@@ -664,6 +676,7 @@ class Registry:
             change.write(report_key(agent.key), report)
         if pending is not None:
             pending.report = report
+        self._staged_reports[agent] = report
         change.then(self._on_reported, agent, report, done)
 
     def unregister(
@@ -1329,6 +1342,8 @@ class Registry:
     def _on_reported(
         self, failure: Mq9Error | None, agent: Agent, report: Report, done: Done
     ) -> None:
+        if self._staged_reports.get(agent) is report:
+            del self._staged_reports[agent]
         if failure is None and self.table.by_name.get(agent.name) is agent:
             agent.apply_report(report)
             self.table.resize(agent, agent.size_bytes, len(report.body))
@@ -1420,3 +1435,19 @@ class Registry:
         if commit is not None:
             commit.batch.put(Table.AGENT_VECTOR, key, pack(key, record))
             commit.then(log_failure)
+
+
+def _with_schema_only(
+    report: Report, body: AgentBody, last: Report | None, current: Instance | Report | Registration
+) -> Report:
+    """Return a report that adds the schema in `body` to the last one, and changes nothing else."""
+    fields = body.fields if last is None else msgspec.json.decode(last.body)
+    if INPUT_SCHEMA in body.fields:
+        fields = {**fields, INPUT_SCHEMA: body.fields[INPUT_SCHEMA]}
+    return msgspec.structs.replace(
+        report,
+        status=current.status,
+        ttl_s=current.ttl_s,
+        heartbeat_s=current.heartbeat_s,
+        body=_encode(fields),
+    )

@@ -13,7 +13,7 @@ from broker_node.registry.flatten import card_of
 from broker_node.registry.records import Registration, Report
 from broker_node.registry.requests import RESTRICTED
 from broker_node.registry.visibility import Visibility
-from mq9.protocol.schema_fields import INPUT_SCHEMA
+from mq9.protocol.schema_fields import INPUT_SCHEMA, SCHEMA_ONLY
 
 # bodies in one reply; a reply contains further agents without their bodies
 REPLY_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -22,7 +22,6 @@ _ITEM_COST: Final = 30  # of reading and encoding an agent; see scans.py
 _ITEM_BYTES_PER_COST: Final = 150
 
 _encoder: Final = msgspec.json.Encoder()
-_IDENTITY: Final = frozenset(("name", "mailbox", "instance", "program"))  # Each report has these.
 
 
 @dataclass(slots=True)
@@ -81,7 +80,7 @@ def full_item(view: AgentView, now_ms: int) -> dict[str, Any]:
         item["agent_card"] = card
     item["agent_info"] = view.registration.body.decode()
     if view.report is not None:
-        item |= _report_fields(view.report, body)
+        item |= _report_fields(view.report)
     if view.registration.restricted:
         entries = msgspec.json.decode(view.registration.restricted)
         owner = view.registration.account
@@ -93,16 +92,11 @@ def full_item(view: AgentView, now_ms: int) -> dict[str, Any]:
     return item
 
 
-def _report_fields(report: Report, registered: dict[str, Any]) -> dict[str, Any]:
+def _report_fields(report: Report) -> dict[str, Any]:
     """Return what the program has reported, and beside it the schema that its client has added."""
     reported = msgspec.json.decode(report.body)
-    if INPUT_SCHEMA not in reported:
-        return {"report": reported}
-    fields = {INPUT_SCHEMA: reported.pop(INPUT_SCHEMA)}
-    own_names = reported.keys() - _IDENTITY
-    if reported.get("status") == registered.get("status"):  # The client repeats that of the card.
-        own_names.discard("status")
-    if own_names:
+    fields = {INPUT_SCHEMA: reported.pop(INPUT_SCHEMA)} if INPUT_SCHEMA in reported else {}
+    if SCHEMA_ONLY not in reported:
         fields["report"] = reported
     return fields
 

@@ -9,6 +9,8 @@ from typing import Any, Final, NamedTuple
 
 # The field in which a client library adds the schema of an agent's input to its report.
 INPUT_SCHEMA: Final = "mq9_input_schema"
+# This field marks a report that the program has not asked for, and so must replace no other one.
+SCHEMA_ONLY: Final = "mq9_schema_only"
 
 
 class SchemaField(NamedTuple):

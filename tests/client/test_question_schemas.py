@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import aclosing
 from dataclasses import dataclass, make_dataclass
 from pathlib import Path
 from typing import Any, Literal, cast
@@ -115,7 +116,7 @@ async def test_input_schema_changes_no_status_and_fails_no_report(server: Server
 
     async def found(name: str, function: Any) -> Any:
         async with client.agent(name, card={"status": "busy"}) as me, me.work(function):
-            await me.report(load=1)
+            await me.report(status="busy", load=1)
             return (await client.command("AGENT.DISCOVER", fields={"name": name}))["agents"][0]
 
     async with mq9.connect(server.url) as client:
@@ -125,15 +126,45 @@ async def test_input_schema_changes_no_status_and_fails_no_report(server: Server
     assert reviewer["report"].keys() == payer["report"].keys()
 
 
+async def card_with_schema(client: mq9.Client, name: str) -> dict[str, Any]:
+    async with aclosing(client.agent_watch(prefix=name)) as updates:
+        async for update in updates:
+            if cards := [each for each in update.changed if INPUT_SCHEMA in each]:
+                return dict(cards[0])
+    raise AssertionError("the watch has ended")
+
+
+@pytest.mark.anyio
+@pytest.mark.slow
+async def test_input_schema_replaces_and_hides_no_report(server: ServerProcess) -> None:
+    async def review(_: Review) -> None: ...
+
+    async with (
+        mq9.connect(server.url) as client,
+        client.agent("loaded", card={"status": "idle"}) as me,
+    ):
+        await client.agent_report({"name": "loaded", "status": "busy", "load": 3})
+        async with me.work(review):
+            found = await card_with_schema(client, "loaded")
+            assert (found["status"], found["report"]["load"]) == ("busy", 3)
+            await me.report(status="idle")
+            found = await card_with_schema(client, "loaded")
+            assert found["report"]["status"] == "idle"
+
+
 @pytest.mark.anyio
 @pytest.mark.slow
 async def test_typed_input_publishes_no_free_text_and_no_report(server: ServerProcess) -> None:
     async def order(_: Order) -> None: ...
 
-    async with mq9.connect(server.url) as client, client.agent("shop") as me, me.work(order):
-        await me.report()
-        [found] = (await client.command("AGENT.DISCOVER", fields={"name": "shop"}))["agents"]
+    async with (
+        mq9.connect(server.url) as client,
+        client.agent("shop", card={"status": "busy"}) as me,
+        me.work(order),
+    ):
+        found = await card_with_schema(client, "shop")
     assert "report" not in found
+    assert found["status"] == "busy"
     assert "secret" not in json.dumps(found)
     assert found[INPUT_SCHEMA]["properties"]["count"]["default"] == 3
     assert found[INPUT_SCHEMA]["$defs"]["Login"]["properties"]["region"]["default"] == "eu"

@@ -234,3 +234,16 @@ def test_stopped_agent_takes_no_place_and_starts_anew(make_broker: MakeBroker) -
         "active",
         0,
     )
+
+
+@pytest.mark.parametrize("versions", [("v1",), ("v0", "v1")])
+def test_schema_keeps_a_report_that_is_not_durable_yet(
+    make_broker: MakeBroker, versions: tuple[str, ...]
+) -> None:
+    broker = make_broker(None)
+    start(broker, *versions)
+    broker.send("report", {**AGENT, "instance": "v1", "status": "busy", "load": 3})
+    beat(broker, "v1", mq9_schema_only=True, mq9_input_schema={"type": "object"})
+    [agent] = broker.discover()["agents"]
+    assert (agent["status"], agent["report"]["load"]) == ("busy", 3)
+    assert agent["mq9_input_schema"] == {"type": "object"}

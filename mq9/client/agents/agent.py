@@ -25,7 +25,7 @@ from mq9.client.requests.heartbeats import HEARTBEAT_S, Heartbeats, Instance
 from mq9.errors import CapacityError, Mq9Error, NotFound, RequestError, error
 from mq9.protocol.address import public_address
 from mq9.protocol.agent_names import LEASE_HEADER, address_of
-from mq9.protocol.schema_fields import INPUT_SCHEMA
+from mq9.protocol.schema_fields import INPUT_SCHEMA, SCHEMA_ONLY
 
 if TYPE_CHECKING:
     from mq9.client.agents.host import AgentHost
@@ -88,7 +88,9 @@ class Agent:
             name: self._card[name] for name in self._identity.keys() & self._card.keys()
         }
         self._report: dict[str, Any] = {}
-        self._input_fields: dict[str, Any] = {}  # They precede the report of the program.
+        self._has_report = False  # The agent has had more to report than its schema.
+        # The schema of a typed input. It is empty if the broker has refused the schema.
+        self._input_fields: dict[str, Any] | None = None
         self._has_warned = False
         self._is_tracked = False  # The broker tracks instances, which an older one does not.
         self._heartbeats: Heartbeats | None = None  # This is set while the agent runs.
@@ -207,11 +209,12 @@ class Agent:
         The fields stay until they are replaced.
         """
         self._report = self._report | fields
+        self._has_report = True
         await self._report_or_register(self._client)
 
     async def _report_or_register(self, client: CommandClient) -> None:
         """Send all reported fields. Register again if the broker does not know this instance."""
-        has_schema = INPUT_SCHEMA in self._input_fields
+        has_schema = bool(self._input_fields)
         try:
             await self._send_report(client)
         except NotFound:
@@ -225,7 +228,7 @@ class Agent:
         except (RequestError, CapacityError):
             if not has_schema:
                 raise
-            self._input_fields.pop(INPUT_SCHEMA, None)  # A policy or a quota can refuse it.
+            self._input_fields = {}  # A policy or a quota can refuse it.
             await self._report_or_register(client)
 
     async def _send_report(self, client: CommandClient) -> None:
@@ -242,11 +245,12 @@ class Agent:
         )
         if self._instance.is_unavailable:
             own["status"] = "unavailable"
+            self._has_report = True
         try:
             reply = await client.channel.command(
                 "AGENT.REPORT",
                 (),
-                self._identity | self._input_fields | report | own,
+                self._identity | self._schema_fields() | report | own,
                 headers,
                 client.timeout_s,
             )
@@ -255,6 +259,16 @@ class Agent:
             if reply is None or report is not self._report:
                 self._instance.is_report_due = True
         self._instance.lease_id = headers.get(LEASE_HEADER, "") if reply.get("leased") else ""
+
+    def _schema_fields(self) -> dict[str, Any]:
+        """Return what a typed input adds to a report.
+
+        The schema alone must not replace what the program has sent with `agent_report`.
+        """
+        if self._input_fields is None or self._has_report:
+            return self._input_fields or {}
+        # An older broker ignores the mark, and would reset the status of the card.
+        return self._input_fields | {SCHEMA_ONLY: True, "status": self._card.get("status")}
 
     async def receive(
         self,
@@ -286,11 +300,9 @@ class Agent:
     def _describe_input(self, function: Callable[..., Any], options: ConsumeOptions) -> None:
         """Publish the schema of the input in the report, because the card is registered already."""
         schema = None if options.get("sealed_only") else input_schema(function)
-        if schema is None or schema == self._input_fields.get(INPUT_SCHEMA):
+        if schema is None or self._input_fields == {INPUT_SCHEMA: schema}:
             return
         self._input_fields = {INPUT_SCHEMA: schema}
-        if "status" in self._card:  # A report without it would reset it.
-            self._input_fields["status"] = self._card["status"]
         self._report = dict(self._report)  # This outdates a report in progress.
         if self._heartbeats is not None:
             self._heartbeats.report_soon(self._instance)
