@@ -56,6 +56,17 @@ async def test_forgotten_agent_is_found_with_the_agent_key(client: mq9.Client) -
     assert not known_agents(client)
 
 
+@pytest.mark.parametrize("name", ["zebra.{}", "Zebra {}"])
+async def test_forgotten_agent_can_be_unregistered(client: mq9.Client, name: str) -> None:
+    client.agent_records.ended_max = 0
+    async with client.agent(name := name.format(uuid.uuid4().hex[:8])) as me:
+        address = str(me.address)
+    await client.agent_register({"name": name, "description": "sleeps"})
+    del client.own_mailboxes[address]
+    await client.agent_unregister(address, name=name)
+    assert not (await client.command("AGENT.DISCOVER", fields={"name": name}))["agents"]
+
+
 async def test_token_of_another_key_stays_until_the_mailbox_is_removed(client: mq9.Client) -> None:
     client.agent_records.ended_max = 0
     address = await run_agent(client, OTHER_KEY)

@@ -210,6 +210,20 @@ async def knows_agent(client: CommandClient, text: str) -> bool:
     return text in client.own_mailboxes or await open_with_key(client, text)
 
 
+async def address_with_key(client: CommandClient, text: object) -> str:
+    """Return the complete address for the name or address of a forgotten agent, or else ""."""
+    if not isinstance(text, str) or "~" in text or "@" in text:
+        return ""
+    if text in client.own_mailboxes:
+        address = client.own_mailboxes[text]
+    else:
+        address = text if looks_like_address(text) else await _look_up(client, text)
+    if address:
+        await open_with_key(client, address)
+    complete = client.own_mailboxes.get(address, address)
+    return complete if "~" in complete else ""
+
+
 async def open_with_key(client: CommandClient, address: str) -> bool:
     """Let a client read the mailbox of an agent that it does not run.
 

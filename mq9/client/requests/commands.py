@@ -65,6 +65,7 @@ from mq9.client.data.wire import (
 from mq9.client.requests.ack_ids import AckIds
 from mq9.client.requests.agent_addresses import (
     Names,
+    address_with_key,
     find_agent,
     finds_agent,
     knows_agent,
@@ -171,9 +172,11 @@ class CommandClient:
         self.channel.is_closing = True
         await self._connection.close()
 
-    def _with_owner(self, fields: Mapping[str, Any]) -> dict[str, Any]:
+    async def _with_owner(self, fields: Mapping[str, Any]) -> dict[str, Any]:
         """Add the complete address to a command about an agent, if this program runs the agent."""
         mailbox = fields.get("mailbox") or self.own_agents.get(str(fields.get("name")))
+        if self.agent_records.has_forgotten:
+            mailbox = await address_with_key(self, mailbox or fields.get("name")) or mailbox
         if isinstance(mailbox, str):
             mailbox = self.channel.complete_address(mailbox)
         return {**fields, "mailbox": mailbox}
@@ -670,7 +673,7 @@ class CommandClient:
         """
         declarations = Declarations(replaces, temporary)
         headers = await declarations.headers(self) or None
-        reply = await self.channel.register(self._with_owner(agent_card), timeout_s, headers)
+        reply = await self.channel.register(await self._with_owner(agent_card), timeout_s, headers)
         declarations.warn_if_ignored(reply)
         return reply.get("mailbox")  # None: the broker is an older one
 
@@ -681,7 +684,7 @@ class CommandClient:
 
         This also renews its TTL. Raises NotFound.
         """
-        await self._command(subject("AGENT.REPORT"), self._with_owner(report), timeout_s)
+        await self._command(subject("AGENT.REPORT"), await self._with_owner(report), timeout_s)
 
     async def agent_unregister(
         self, mailbox: str | None = None, *, name: str | None = None, timeout_s: float | None = None
@@ -689,7 +692,7 @@ class CommandClient:
         """Remove an agent from the registry. Raises NotFound."""
         await self._remove(
             subject("AGENT.UNREGISTER"),
-            self._with_owner({"mailbox": mailbox, "name": name}),
+            await self._with_owner({"mailbox": mailbox, "name": name}),
             timeout_s,
         )
 

@@ -35,6 +35,7 @@ class OwnAgents:
 
     def __init__(self, by_name: dict[str, str], by_address: dict[str, str]) -> None:
         self.ended_max = ENDED_AGENTS_MAX
+        self.has_forgotten = False
         self._by_name = by_name
         self._by_address = by_address
         # By public address. Several agents can share a mailbox.
@@ -84,6 +85,7 @@ class OwnAgents:
             self._forget(next(iter(self._ended)))
 
     def _forget(self, agent: _Agent) -> None:
+        self.has_forgotten = True
         del self._ended[agent]
         if self._by_name.get(agent.name) == agent.mailbox:
             del self._by_name[agent.name]
