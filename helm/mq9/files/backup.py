@@ -44,11 +44,18 @@ shift 3
 rm -rf "$TMPDIR"/mq9-backup-*
 exec mq9-entrypoint backup "$data" "$target" ${directory:+"--stage-dir=$directory"} "$@"
 """
+# This runs in a broker's pod, which can have release 0.9: during an upgrade, or by `image.tag`.
 FINISH: Final = """
 import sys
-from mq9 import s3, s3_client
+from mq9 import s3
 bucket, key = s3.split(sys.argv[1])
-s3_client.S3Client().call("put_object", Bucket=bucket, Key=key, Body=sys.argv[2].encode())
+request = {"Bucket": bucket, "Key": key, "Body": sys.argv[2].encode()}
+try:
+    from mq9 import s3_client
+except ImportError:
+    s3.create_client().put_object(**request)
+else:
+    s3_client.S3Client().call("put_object", **request)
 """
 
 
