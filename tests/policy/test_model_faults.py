@@ -223,7 +223,8 @@ async def test_each_fault_has_the_effect_of_its_cause(
 
     assert "mq9_model_service_last_error{" in scene.metrics()
     monitors = ",".join(each.monitor_url for each in scene.brokers)
-    shown = (await asyncio.to_thread(Cli(None), "check", "server", "--monitor", monitors)).out
+    check = ("check", "server", "--warn-remote", "--monitor", monitors)
+    shown = (await asyncio.to_thread(Cli(None), *check)).out
     assert "(last error: " in shown
     if CAUSES[faults[-1]] == "down":
         assert shown.startswith("server WARNING")

@@ -157,10 +157,16 @@ def _check_certificate(result: _Result, end_s: float | None, warn_s: float | Non
 
 
 @command(app, "server")
-def server(session: MonitorSession) -> None:
+def server(
+    session: MonitorSession,
+    warn_remote: Annotated[
+        bool, option(help="Warning if a peer has no link, or a model service is down.")
+    ] = False,
+) -> None:
     """Read the monitoring pages: critical if a broker does not reply, cannot serve its clients, or
-    has a full disk; warning if a disk, a mailbox or a quota is almost full, a peer has no link, or
-    a model service is down.
+    has a full disk; warning if a disk, a mailbox or a quota is almost full.
+
+    It also names a peer without a link, and the state of each model service.
     """
     with _probe(session, "server") as result:
         urls = session.brokers
@@ -186,7 +192,8 @@ def server(session: MonitorSession) -> None:
         for name, percent in almost_full.items():
             result.worsen(WARNING, f"{name} is {percent} % full")
         for text, level in (unlinked | models).items():
-            result.worsen(level, text)
+            # A peer can be offline by design, and a restart of this broker repairs neither.
+            result.worsen(level if warn_remote else OK, text)
         result.measure("brokers", len(urls), "")
 
 

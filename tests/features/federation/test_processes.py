@@ -51,19 +51,19 @@ pytestmark = [pytest.mark.anyio, pytest.mark.timeout(600)]
 async def test_check_names_a_missing_link(start_server: MakeServer, tmp_path: Path) -> None:
     eu = start_server(monitor_port=0, **eu_settings(tmp_path))
     check = partial(asyncio.to_thread, Cli(None), "check", "server", "--monitor", eu.monitor_url)
-    alone = await check()
+    alone = await check("--warn-remote")
     assert alone.code == 0
     assert "there is no link to the cluster us (it has not dialed this cluster)" in alone.out
     async with await mq9.connect(eu.url, token=TOKEN) as client:
         await client.send("replies@us", "waits")
         await status_when(client, lambda status: status["waiting_messages"])
-        assert (await check()).code == 1
+        assert [(await check()).code, (await check("--warn-remote")).code] == [0, 1]
         us = start_server(**us_settings(eu.url))
         await status_when(client, lambda status: status["connected"])
-        assert (await check()).code == 0
+        assert (await check("--warn-remote")).code == 0
         us.kill()
         await status_when(client, lambda status: not status["connected"])
-        assert (await check()).code == 1
+        assert (await check("--warn-remote")).code == 1
 
 
 @pytest.mark.slow
