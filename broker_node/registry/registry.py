@@ -1438,7 +1438,10 @@ class Registry:
 
 
 def _with_schema_only(
-    report: Report, body: AgentBody, last: Report | None, current: Instance | Report | Registration
+    report: Report,
+    body: AgentBody,
+    last: Report | None,
+    current: Instance | Report | Agent | Registration,
 ) -> Report:
     """Return a report that adds the schema in `body` to the last one, and changes nothing else."""
     fields = body.fields if last is None else msgspec.json.decode(last.body)
