@@ -120,6 +120,7 @@ async def test_rounded_ids_are_not_paid_again(
     else:
         (tmp_path / "main.go").write_text(GO)
         worker = ["go", "run", str(tmp_path / "main.go")]
+    worker = ["env", "MQ9_EXACT_NUMBERS=1", *worker]  # release 0.9 ignores it
 
     async with mq9.connect(server.url) as client:
         await client.mailbox_create("orders")

@@ -6,9 +6,19 @@ import { connect, simulate } from "mq9";
 const ID = 1323460789004140544n; // a float has it exactly, but prints ...500
 const replay = (task) => task.sleep("replay", 3_600_000);
 
-// Without MQ9_EXACT_NUMBERS, a large fraction is a plain number.
-const sum = new TextEncoder().encode('{"sum":1234567890123456.789}');
-assert.equal((await simulate((report) => typeof report.sum, sum)).result, "number");
+// Without MQ9_EXACT_NUMBERS, only an integer that no float holds is a BigInt.
+const report = new TextEncoder().encode(`[1234567890123456.789,${ID},${ID + 1n}]`);
+const typesOf = (numbers) => numbers.map((each) => typeof each).join();
+for (const [given, types] of [
+  ["", "number,number,bigint"],
+  ["0", "number,number,bigint"],
+  ["True", "object,bigint,bigint"],
+  ["yes", "object,bigint,bigint"],
+  ["ON", "object,bigint,bigint"],
+]) {
+  process.env.MQ9_EXACT_NUMBERS = given;
+  assert.equal((await simulate(typesOf, report)).result, types);
+}
 
 process.env.MQ9_EXACT_NUMBERS = "1";
 for (const [digits, type] of [
@@ -57,8 +67,6 @@ for (const source of [
   assert.deepEqual([result, warnings], [`${ID}`, []], String(source));
 }
 
-delete process.env.MQ9_EXACT_NUMBERS;
-
 // A float of the task itself, such as a time in nanoseconds, stays a float.
 const ownFloats = async (_, task) => {
   if (!task.snapshot) await task.save({ ns: Number(ID) });
@@ -77,22 +85,27 @@ client.work(parent, async (input, task) => [
   input,
   await task.call(child, input),
   await task.waitFor("reading"),
-  await task.ask(input, { type: typeof input }),
+  await task.ask(input, { type: typeof input === "object" ? "object" : "number" }),
 ]);
-for (const value of [reading, reading.ns]) {
+async function assertArrives(value) {
   const task = await client.submit(parent, value);
   await task.signal("reading", value);
   for await (const event of task.events())
     if (event.state === "input-required") await task.answer(event.value);
   assert.deepEqual(await task.result(), Array(4).fill(value));
 }
+await assertArrives(reading);
+await assertArrives(ID);
 
-// As a whole input, an id stays a BigInt. As a whole result, it does if no float holds it.
-const typed = await client.mailboxCreate();
-client.work(typed, (input) => typeof input);
-assert.equal(await (await client.submit(typed, ID)).result(), "bigint");
-assert.equal(await (await client.submit(child, ID + 1n)).result(), ID + 1n);
+// By default, a whole float arrives too. Its payload is only digits, as `ParseInt` of Go needs them.
+delete process.env.MQ9_EXACT_NUMBERS;
+await assertArrives(reading.ns);
+await assertArrives(ID + 1n);
+const inbox = await client.mailboxCreate();
+await client.send(inbox, 2 ** 60);
+assert.equal((await client.receive(inbox)).text, "1152921504606846976");
 await client.close();
+process.env.MQ9_EXACT_NUMBERS = "1";
 
 // Release 0.9 has sent a float with the bytes of a BigInt. A replay finds these calls.
 let sentAs = BigInt;
@@ -110,6 +123,7 @@ assert.deepEqual([state, sent.length, subtasks.length], ["completed", 2, 2]);
 // White space from another sender rounds nothing.
 const spaced = new TextEncoder().encode(`[${ID + 1n}\t, ${ID} , ${ID}\t\n]`);
 assert.deepEqual((await simulate((ids) => ids, spaced)).result, [ID + 1n, ID, ID]);
+delete process.env.MQ9_EXACT_NUMBERS;
 
 // What JSON omits of an instance is a warning with its place.
 class Money {

@@ -7,7 +7,6 @@
 import { AnswerRules, validatedAnswer } from "./answers.js";
 import { TaskFailed } from "./errors.js";
 import { checkName, inputJson, resultIn } from "./history.js";
-import { wholeValue } from "./numbers.js";
 import { asFirstSeen } from "./older-numbers.js";
 import { type AskOptions, askFields } from "./questions.js";
 import { type Call, type CallFields, Mismatch, recordOf } from "./replay/calls.js";
@@ -59,8 +58,7 @@ export async function ask(
       execute: (call) => execute(run, call, { question, rules, schema, fields, signal, trace }),
       outcome: async (call) => {
         const stored = await run.value(lastRowOf(call));
-        const answered = { ...stored, result: wholeValue(stored.result) };
-        return { call, value: asFirstSeen(answered, () => run) as Fields };
+        return { call, value: asFirstSeen(stored, () => run) as Fields };
       },
     });
     if (rules.isAccepted(value, !recordOf(call).isByName)) {

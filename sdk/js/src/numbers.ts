@@ -6,7 +6,8 @@ const LARGE_NUMBER = /^(-?\d{16,})(?:\.(\d+))?(\t)?$/; // a float has every inte
 
 /**
  * Follows a large float whose digits alone would arrive as a BigInt. Other readers of JSON skip it,
- * and still get an integer. docs/design/clients.md#large-numbers gives the reasons.
+ * and still get an integer. Only programs with MQ9_EXACT_NUMBERS=1 write it and need it.
+ * docs/design/clients.md#large-numbers gives the reasons.
  */
 export const FLOAT_MARK = "\t";
 
@@ -37,7 +38,7 @@ export function largeNumberIn(token: string): bigint | LargeDecimal | undefined 
   const printed = String(Number(token));
   if (fraction === undefined) {
     const integer = BigInt(whole);
-    const isMeantAsFloat = printed === whole || mark === FLOAT_MARK;
+    const isMeantAsFloat = printed === whole || mark === FLOAT_MARK || !mustBeExact();
     return isMeantAsFloat && fitsFloat(integer) ? undefined : integer;
   }
   if (!mustBeExact()) return undefined;
@@ -46,20 +47,12 @@ export function largeNumberIn(token: string): bigint | LargeDecimal | undefined 
   return padded === token || isWholeFloat ? undefined : new LargeDecimal(token);
 }
 
-/**
- * A whole result, signal, answer, event or part as the program gets it. The broker drops FLOAT_MARK
- * there, so each integer that a float holds can be the float of another program in JavaScript.
- */
-export function wholeValue<T>(value: T): T | number {
-  return typeof value === "bigint" && fitsFloat(value) && !mustBeExact() ? Number(value) : value;
-}
-
 /** Whether the program prefers all digits to a plain number. */
-function mustBeExact(): boolean {
-  return variable("MQ9_EXACT_NUMBERS") === "1";
+export function mustBeExact(): boolean {
+  return ["1", "true", "yes", "on"].includes(variable("MQ9_EXACT_NUMBERS")?.toLowerCase() ?? "");
 }
 
-/** Whether release 0.9 has read this value as a float, which prints other digits. */
+/** Whether a program without MQ9_EXACT_NUMBERS gets a float, which prints other digits. */
 export function wasFloat(value: unknown): boolean {
   return value instanceof LargeDecimal || (typeof value === "bigint" && fitsFloat(value));
 }

@@ -1,9 +1,9 @@
 /**
  * Gives a replay the numbers that its first run has seen.
  *
- * Release 0.9 has read some large numbers as floats. Their rounded digits can be in the names, keys
- * and inputs of recorded calls, which the right digits would run again. So the first such number
- * sets a patch marker, and a task that has passed this point without it keeps its floats.
+ * Without MQ9_EXACT_NUMBERS, some large numbers are floats. Their rounded digits can be in the names,
+ * keys and inputs of recorded calls, which the right digits would run again. So the first exact
+ * number sets a patch marker, and a task that has passed this point without it keeps its floats.
  */
 
 import { wasFloat } from "./numbers.js";
@@ -11,7 +11,7 @@ import type { Run } from "./run.js";
 
 const MARKER = "mq9 exact numbers";
 const WARNING =
-  "a large number is rounded, because an earlier release or another language has begun the task";
+  "a large number is rounded, because the task has begun without MQ9_EXACT_NUMBERS or in another language";
 
 /** A value from JSON as the function gets it. Most values need no run. */
 export function asFirstSeen(value: unknown, openRun: () => Run): unknown {

@@ -49,7 +49,7 @@ export interface StepOptions {
   /** What the step works on. A replay notices if it changes, and tells concurrent steps with the same name apart by it. */
   input?: unknown;
   /** Identifies the step among those with its name, in place of its input and its order: for example the id of an invoice. */
-  key?: string | number | bigint;
+  key?: string | number;
   /** The number of tries, also those of earlier runs. After the last one, the step throws TaskFailed. */
   attempts?: number;
   /** The pauses before the second try, the third one and so on. The last one applies to all later tries. */

@@ -3,7 +3,6 @@
 import { Mq9Error } from "./errors.js";
 import { checkName } from "./history.js";
 import { missingKeyIn } from "./missing-keys.js";
-import { wholeValue } from "./numbers.js";
 import { asFirstSeen } from "./older-numbers.js";
 import { type AskOptions, checkType, fits } from "./questions.js";
 import { type Call, Mismatch, recordOf } from "./replay/calls.js";
@@ -105,7 +104,7 @@ export class Signals {
     if (row.ref > this.#last) await this.#readAll();
     const { value, missingKey } = this.#byNumber.get(row.ref) as Signal;
     if (missingKey) this.run.rethrow(missingKey);
-    const seen = asFirstSeen(wholeValue(value), () => this.run);
+    const seen = asFirstSeen(value, () => this.run);
     return schema ? this.run.outputOrPause(call, validated(schema, seen, "signal")) : seen;
   }
 

@@ -25,7 +25,6 @@ import {
 import { checkName, resultIn, storedName } from "./history.js";
 import { type Label, labelIn } from "./labels.js";
 import { type Payload, publicAddress } from "./message.js";
-import { wholeValue } from "./numbers.js";
 import { clusterOf, fileIn, nameCluster, type Reference, referenceIn } from "./objects.js";
 import { type Question, questionFrom } from "./questions.js";
 import { describe, shortReason } from "./reason.js";
@@ -422,7 +421,6 @@ export class Task {
       );
       status.result = null;
     }
-    status.result = wholeValue(status.result);
     if (hasFiles || status.resultObject) nameCluster(status.result, clusterOf(this.#address));
     const isFile = hasFiles && !status.resultObject && fileIn(status.result);
     return isFile ? { status: { ...status, resultObject: true } } : { status, hasFiles };
@@ -443,7 +441,7 @@ export class Task {
       generation: fields.generation,
       state: fields.state,
       timeMs: fields.time_ms,
-      value: message ? value : wholeValue(value),
+      value,
       reason: fields.reason ?? "",
     };
   }
@@ -621,8 +619,7 @@ export class Task {
       rest.label && (await sealer.openValue(rest.label, "part", this.#seal)).value,
     );
     const opened = await sealer.openValue(value, "part", this.#seal);
-    const shown = wholeValue(label.type ? label.value : opened.value);
-    return newPart("part", shown, { ...label, ...position });
+    return newPart("part", label.type ? label.value : opened.value, { ...label, ...position });
   }
 
   /** Set `question` to the value of this event. False: the task does not wait for its answer any more. @internal */

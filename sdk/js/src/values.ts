@@ -14,7 +14,7 @@
 import { invalidRequest, type RequestError } from "./errors.js";
 import { hiddenDataOf, warnOfHiddenData } from "./hidden-data.js";
 import { Mailbox } from "./mailbox.js";
-import { FLOAT_MARK, LargeDecimal, largeNumberIn } from "./numbers.js";
+import { FLOAT_MARK, LargeDecimal, largeNumberIn, mustBeExact } from "./numbers.js";
 
 /**
  * A value whose type the program has not stated, as it can with `task.result<Invoice>()`.
@@ -228,7 +228,7 @@ class JsonWriter {
     if (!Number.isFinite(value)) throw this.#invalid(String(value));
     if (!isLarge(value)) return String(value);
     const digits = String(BigInt(value)); // `String(value)` rounds the last ones
-    if (digits === String(value)) return digits;
+    if (digits === String(value) || !mustBeExact()) return digits;
     if (this.options.keepsFloats) return `${digits}.0`;
     const isNested = this.#path.length > 0;
     return isNested || this.options.keepsSpace ? digits + FLOAT_MARK : digits;
