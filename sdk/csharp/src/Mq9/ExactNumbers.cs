@@ -7,8 +7,7 @@ using Mq9.Nats;
 namespace Mq9;
 
 /// <summary>
-/// Refuses a number that is too large for its declared type, and with MQ9_EXACT_NUMBERS=1 also one
-/// that the serializer would round.
+/// With MQ9_EXACT_NUMBERS=1, refuses a number that the serializer would round, or make infinite.
 /// </summary>
 /// <remarks>
 /// This walks through the JSON beside its contract, because a converter for numbers would turn off
@@ -20,10 +19,13 @@ internal static class ExactNumbers
     private const double DoubleIntegersEnd = 1L << 53;
     private const float FloatIntegersEnd = 1 << 24;
 
+    private static bool IsRequested =>
+        Variables.Get("MQ9_EXACT_NUMBERS")?.ToLowerInvariant() is "1" or "true" or "yes" or "on";
+
     /// <exception cref="JsonException">With the path of the number.</exception>
     public static void Check(JsonElement json, JsonTypeInfo contract)
     {
-        if (PlaceOfChange(json, contract.Type, contract.Options) is { } place)
+        if (IsRequested && PlaceOfChange(json, contract.Type, contract.Options) is { } place)
         {
             var text = $"The declared type cannot hold the digits of the number. Path: ${place}";
             throw new JsonException(text, $"${place}", null, null);
@@ -110,8 +112,7 @@ internal static class ExactNumbers
             return false;
         }
         var mayRound = T.Abs(nearest) < exactFrom || text.AsSpan().ContainsAny('e', 'E');
-        var isKept = (mayRound && !T.IsZero(nearest)) || PrintsDigits(null) || PrintsDigits("F1");
-        return isKept || Variables.Get("MQ9_EXACT_NUMBERS") != "1";
+        return (mayRound && !T.IsZero(nearest)) || PrintsDigits(null) || PrintsDigits("F1");
 
         bool PrintsDigits(string? format) =>
             SignificantDigits(nearest.ToString(format, culture)) == SignificantDigits(text);

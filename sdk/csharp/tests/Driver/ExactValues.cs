@@ -26,7 +26,6 @@ internal static class ExactValues
         (string Field, string Json)[] misfits =
         [
             ("count", "4294967297"),
-            ("ratio", "1e39"),
             ("paid", "\"yes\""),
             ("id", "1.5"),
             ("time", "\"today[UTC]\""),
@@ -38,6 +37,7 @@ internal static class ExactValues
         }
 
         await RoundsUnlessNumbersMustBeExactAsync();
+        await OverflowsUnlessNumbersMustBeExactAsync();
 
         (string Field, string Json, string Expected)[] fitting =
         [
@@ -79,6 +79,17 @@ internal static class ExactValues
         }
 
         static double Parse(string number) => JsonSerializer.Deserialize<double>(number);
+    }
+
+    private static async Task OverflowsUnlessNumbersMustBeExactAsync()
+    {
+        Equal(Values.Default.Convert<float>(JsonElement.Parse("-1e308")), float.NegativeInfinity);
+        foreach (var spelling in "1 True yes ON".Split(' '))
+        {
+            Environment.SetEnvironmentVariable("MQ9_EXACT_NUMBERS", spelling);
+            await FailsAsync<JsonException>(() => ThroughStepAsync("ratio", "1e39"), "$[0].ratio");
+        }
+        Environment.SetEnvironmentVariable("MQ9_EXACT_NUMBERS", null);
     }
 
     private static async Task<string> ThroughStepAsync(string field, string json)
