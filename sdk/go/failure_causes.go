@@ -6,6 +6,7 @@ package mq9
 // break TaskFailed{reason, state}, and a wrapper would break err.(*TaskFailed).
 
 import (
+	"context"
 	"errors"
 	"reflect"
 	"runtime"
@@ -17,6 +18,8 @@ var failureCauses sync.Map
 
 // Unwrap returns the error of the last try, if a step with Attempts has failed. So errors.Is and
 // errors.As find that error, also in a replay.
+//
+// It is nil for the error of a context, which the caller would mistake for the end of its own one.
 func (e *TaskFailed) Unwrap() error {
 	stored, _ := failureCauses.Load(e.address())
 	cause, _ := stored.(error)
@@ -26,6 +29,9 @@ func (e *TaskFailed) Unwrap() error {
 // withCause returns a copy that wraps an error.
 func (e *TaskFailed) withCause(cause error) *TaskFailed {
 	failed := &TaskFailed{Reason: e.Reason, State: e.State}
+	if errors.Is(cause, context.Canceled) || errors.Is(cause, context.DeadlineExceeded) {
+		return failed
+	}
 	failureCauses.Store(failed.address(), cause)
 	// The address is not used again before the finalizer has run.
 	runtime.SetFinalizer(
@@ -38,7 +44,7 @@ func (e *TaskFailed) withCause(cause error) *TaskFailed {
 func (e *TaskFailed) address() uintptr { return reflect.ValueOf(e).Pointer() }
 
 // hasOwn is errors.Is without the cause of a *TaskFailed. That cause has ended a step, and says
-// nothing about the run: a context that the step has canceled is no cancellation of the step.
+// nothing about the run: a mailbox that the step has missed is not that of the task.
 func hasOwn(err, target error) bool {
 	var failed *TaskFailed
 	isOfStep := errors.As(err, &failed) && errors.Is(failed, target)

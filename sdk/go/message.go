@@ -96,7 +96,8 @@ func (m *Message) Text() string {
 }
 
 // Value returns what the sender has sent: text, a value from JSON, or bytes. Numbers are float64, or json.Number if they are
-// so large that a float64 would change their digits.
+// integers that a float64 cannot represent. With MQ9_EXACT_NUMBERS=1, so is each large number for
+// which a float64 prints other digits.
 func (m *Message) Value() any {
 	data, err := m.content()
 	if err != nil {

@@ -1,18 +1,28 @@
 package mq9
 
-// Decides which type a number gets in an `any`, so that it keeps its digits.
+// Decides which type a number gets in an `any`. With MQ9_EXACT_NUMBERS, it keeps its digits.
 
 import (
 	"bytes"
 	"encoding/json"
+	"maps"
+	"math"
 	"math/big"
 	"os"
 	"reflect"
+	"slices"
 	"strconv"
 	"strings"
 )
 
 const largeDigits = 16 // a float64 has every integer with fewer digits
+
+// mustBeExact reports whether the program prefers a json.Number to a float that changes a number.
+// Other programs assert a float64, also for a byte count or a time in nanoseconds.
+func mustBeExact() bool {
+	given := strings.ToLower(os.Getenv("MQ9_EXACT_NUMBERS"))
+	return slices.Contains([]string{"1", "true", "yes", "on"}, given)
+}
 
 // changesAsFloat reports whether a float64 prints other digits for a number from 10^15 on. A
 // smaller fraction, or a number with an exponent, is meant as a float. So is every fraction, unless
@@ -24,7 +34,7 @@ func changesAsFloat(number json.Number) bool {
 		return false
 	}
 	if hasFraction {
-		if os.Getenv("MQ9_EXACT_NUMBERS") != "1" {
+		if !mustBeExact() {
 			return false
 		}
 		if strings.Trim(fraction, "0") == "" && fitsFloat(json.Number(whole)) {
@@ -44,6 +54,30 @@ func fitsFloat(number json.Number) bool {
 		return err == nil
 	}
 	return big.NewFloat(float).Text('f', 0) == number.String()
+}
+
+// withAllDigits copies a result of decodeJSON, so that its JSON has the integers that were sent.
+// encoding/json writes only the first digits of a large float.
+func withAllDigits(value any) any {
+	switch value := value.(type) {
+	case float64:
+		if size := math.Abs(value); 1<<53 <= size && size < 1<<64 {
+			return json.Number(strconv.FormatFloat(value, 'f', 0, 64))
+		}
+	case map[string]any:
+		fields := maps.Clone(value)
+		for key, item := range fields {
+			fields[key] = withAllDigits(item)
+		}
+		return fields
+	case []any:
+		items := slices.Clone(value)
+		for index, item := range items {
+			items[index] = withAllDigits(item)
+		}
+		return items
+	}
+	return value
 }
 
 func isInteger(number json.Number) bool { return !strings.ContainsAny(number.String(), ".eE") }
@@ -82,9 +116,10 @@ func hasLargeNumber(data []byte) bool {
 	return false
 }
 
-// unmarshalExact is json.Unmarshal, but an `any` gets a json.Number if a float64 would change it.
+// unmarshalExact is json.Unmarshal. With MQ9_EXACT_NUMBERS, an `any` gets a json.Number if a float64
+// would change it.
 func unmarshalExact(data []byte, into any) error {
-	if !hasLargeNumber(data) || !json.Valid(data) {
+	if !mustBeExact() || !hasLargeNumber(data) || !json.Valid(data) {
 		return json.Unmarshal(data, into)
 	}
 	decoder := json.NewDecoder(bytes.NewReader(data))

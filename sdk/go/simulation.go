@@ -38,7 +38,7 @@ type Outcome struct {
 
 // Decode stores Result in `into`, a pointer.
 func (o *Outcome) Decode(into any) error {
-	data, err := encodeJSON(o.Result, "result")
+	data, err := encodeJSON(withAllDigits(o.Result), "result")
 	if err != nil {
 		return err
 	}

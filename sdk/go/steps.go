@@ -28,7 +28,7 @@ const (
 //	returns another error               with Attempts: tries again after a pause, and at last returns a *TaskFailed that wraps it.
 //	                                    Without: returns this error. If the caller handles it, a replay gets it too.
 //	                                    If it ends the attempt, the next one tries again
-//	panics                              with Attempts: as for an error. Without: the panic continues
+//	panics                              with RetryPanics: as for an error. Without: the panic continues
 type StepFunc[T any] func(ctx context.Context, task *RunningTask) (T, error)
 
 // StepOptions are the options of StepWith and RunningTask.OnAbort.
@@ -42,6 +42,8 @@ type StepOptions struct {
 	RetryDelay []time.Duration
 	// Timeout cancels the context of each try after this time.
 	Timeout time.Duration
+	// RetryPanics makes a panic one of the Attempts. Otherwise it continues in the caller of the step.
+	RetryPanics bool
 }
 
 // Step calls a function, and stores its result for all later runs of the task: draft, err := mq9.Step(ctx, "draft", write)
@@ -134,6 +136,8 @@ func planStep(call, name string, options StepOptions) (plan *stepPlan, err error
 		err = invalidRequest("Attempts, RetryDelay and Timeout of a step cannot be negative")
 	case len(options.RetryDelay) > 0 && options.Attempts == 0:
 		err = invalidRequest("RetryDelay of a step needs Attempts")
+	case options.RetryPanics && options.Attempts == 0:
+		err = invalidRequest("RetryPanics of a step needs Attempts")
 	case len(options.RetryDelay) == 0:
 		plan.RetryDelay = stepRetryDelay
 	}
@@ -411,9 +415,9 @@ func (s *runningStep) callFunction(
 	return s.storedResult(result), nil
 }
 
-// callGuarded makes a panic a failed try, if the step counts its tries.
+// callGuarded makes a panic a failed try, if the program has asked for it.
 func (s *runningStep) callGuarded(ctx context.Context, task *RunningTask) (_ any, err error) {
-	if s.Attempts > 0 {
+	if s.RetryPanics {
 		defer func() {
 			if reason := recover(); reason != nil {
 				err = task.errorOfPanic(reason)

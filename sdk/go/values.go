@@ -178,7 +178,7 @@ func failingPart(value reflect.Value, path string, depth int) string {
 	return path
 }
 
-// decodeJSON decodes a value of any type. A number is a float64, or a json.Number if a float64 would change it.
+// decodeJSON decodes a value of any type. A number is a float64, or a json.Number: see Message.Value.
 func decodeJSON(data []byte) (any, error) {
 	var value any
 	if err := decodeExact(data, &value); err != nil {
@@ -203,7 +203,7 @@ func decodeExact(data []byte, into *any) error {
 func withFloats(value any) any {
 	switch value := value.(type) {
 	case json.Number:
-		if !fitsFloat(value) || changesAsFloat(value) {
+		if !fitsFloat(value) || changesAsFloat(value) && mustBeExact() {
 			return value
 		}
 		number, _ := value.Float64() // it fits

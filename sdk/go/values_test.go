@@ -36,11 +36,20 @@ func constantStep[T any](value T) StepFunc[T] {
 	return func(context.Context, *RunningTask) (T, error) { return value, nil }
 }
 
-func TestLargeFractionIsAFloatByDefault(t *testing.T) {
-	var report map[string]any
-	data := []byte(`{"sum":1234567890123456.789,"id":` + largeID + `}`)
-	expectEqual(t, decodeInto(data, &report), nil)
-	expectEqual(t, report, map[string]any{"sum": 1234567890123456.8, "id": json.Number(largeID)})
+func TestLargeNumberIsAFloatByDefault(t *testing.T) {
+	data := []byte(`[1234567890123456.789,1152921504606846976,1798993071123456789]`)
+	var decoded []any
+	expectEqual(t, decodeInto(data, &decoded), nil)
+	expectEqual(t, decoded, []any{1234567890123456.8, 0x1p60, 1798993071123456789.0})
+	whole, _ := decodeJSON(data)
+	expectEqual(t, whole, []any{1234567890123456.8, 0x1p60, json.Number("1798993071123456789")})
+}
+
+func TestSpellingsOfExactNumbers(t *testing.T) {
+	for given, isOn := range map[string]bool{"True": true, "yes": true, "ON": true, "0": false} {
+		t.Setenv("MQ9_EXACT_NUMBERS", given)
+		expectEqual(t, mustBeExact(), isOn)
+	}
 }
 
 func TestNumbersKeepTheirDigits(t *testing.T) {
@@ -73,6 +82,7 @@ func TestNumbersKeepTheirDigits(t *testing.T) {
 
 // Wherever the first large number appears, a new task keeps it in each replay.
 func TestLargeNumberInReplays(t *testing.T) {
+	t.Setenv("MQ9_EXACT_NUMBERS", "1")
 	record := map[string]any{"id": json.Number(largeID)}
 	script := Script{
 		Answers:            map[string]any{"id": record},
@@ -227,6 +237,25 @@ func TestStepWithAttemptsKeepsItsError(t *testing.T) {
 	}
 }
 
+func TestTimeoutOfATryIsNoDeadlineOfTheCaller(t *testing.T) {
+	slow := func(context.Context, *RunningTask) (int, error) { return 0, context.DeadlineExceeded }
+	outcome := mustSimulate(t, func(ctx context.Context, _ *RunningTask) (any, error) {
+		_, err := StepWith(ctx, "card", slow, StepOptions{Attempts: 1})
+		isFinal := errors.As(err, new(*TaskFailed))
+		return []bool{isFinal, errors.Is(err, context.DeadlineExceeded)}, nil
+	}, "", Script{})
+	expectEqual(t, outcome.Result, []any{true, false})
+}
+
+func TestPanicReachesTheCallerByDefault(t *testing.T) {
+	broken := func(context.Context, *RunningTask) (int, error) { panic("no map") }
+	outcome := mustSimulate(t, func(ctx context.Context, _ *RunningTask) (reason any, _ error) {
+		defer func() { reason = recover() }()
+		return StepWith(ctx, "parse", broken, StepOptions{Attempts: 2})
+	}, "", Script{})
+	expectEqual(t, outcome.Result, "no map")
+}
+
 func TestPanicIsAFailedTry(t *testing.T) {
 	for attempts, state := range map[int]string{2: "failed", 3: "completed"} {
 		tries := 0
@@ -237,7 +266,7 @@ func TestPanicIsAFailedTry(t *testing.T) {
 			return tries, nil
 		}
 		outcome := mustSimulate(t, func(ctx context.Context, _ *RunningTask) (any, error) {
-			return StepWith(ctx, "flaky", flaky, StepOptions{Attempts: attempts})
+			return StepWith(ctx, "flaky", flaky, StepOptions{Attempts: attempts, RetryPanics: true})
 		}, "", Script{})
 		expectEqual(t, []any{outcome.State, tries}, []any{state, attempts})
 	}
