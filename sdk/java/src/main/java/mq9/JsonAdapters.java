@@ -18,6 +18,8 @@ import java.lang.reflect.ParameterizedType;
 import java.lang.reflect.Type;
 import java.time.DateTimeException;
 import java.time.Instant;
+import java.time.LocalDateTime;
+import java.time.LocalTime;
 import java.time.ZoneId;
 import java.time.ZonedDateTime;
 import java.util.ArrayList;
@@ -49,8 +51,14 @@ final class JsonAdapters implements TypeAdapterFactory {
         this.writeTime = writeTime;
     }
 
-    /** Java omits the seconds of a full minute, but RFC 3339 requires them. */
+    /**
+     * Java omits the seconds of a full minute, but RFC 3339 requires them. It does not cover local
+     * times, whose readers can expect a text such as 09:30.
+     */
     static String withSeconds(Object time) {
+        if (time instanceof LocalTime || time instanceof LocalDateTime) {
+            return time.toString();
+        }
         return FULL_MINUTE.matcher(time.toString()).replaceFirst("$0:00");
     }
 

@@ -5,11 +5,15 @@ import java.math.BigDecimal;
 import java.math.BigInteger;
 import java.math.MathContext;
 import java.math.RoundingMode;
+import java.util.Locale;
+import java.util.Set;
 
 /** Chooses the class for a number of JSON whose type the program has not declared. No IO. */
 final class JsonNumbers {
     /** A system property with the effect of MQ9_EXACT_NUMBERS=1. */
     static final String EXACT_NUMBERS = "mq9.exactNumbers";
+
+    private static final Set<String> ENABLING = Set.of("1", "true", "yes", "on");
 
     static final int DIGITS_MAX = 1000; // parsing a longer number takes much time
     private static final int LONG_DIGITS = 18; // a long can hold every integer of this length
@@ -42,8 +46,8 @@ final class JsonNumbers {
 
     /** Whether the program prefers a BigDecimal, or an error, to a float that changes a number. */
     static boolean mustBeExact() {
-        return Boolean.getBoolean(EXACT_NUMBERS)
-                || Environment.variable("MQ9_EXACT_NUMBERS", "").equals("1");
+        String given = Environment.variable("MQ9_EXACT_NUMBERS", "").toLowerCase(Locale.ROOT);
+        return Boolean.getBoolean(EXACT_NUMBERS) || ENABLING.contains(given);
     }
 
     /** What a program gets for an exact number. Only on request can it be a BigDecimal. */

@@ -19,10 +19,13 @@ import java.util.function.Function;
 
 /**
  * Reads numbers, booleans and enums into their declared types, or fails with the place. Gson would
- * round or wrap a number, and read any text as false.
+ * round or wrap a number, and silently read any text as false.
  */
 final class JsonScalars implements TypeAdapterFactory {
-    /** A system property. Without it, a program can tolerate the new constants of a sender. */
+    /**
+     * A system property. Without it, a program can tolerate the new constants of a sender, and an
+     * empty text for a boolean.
+     */
     static final String STRICT_ENUMS = "mq9.strictEnums";
 
     private static final int SHOWN_CHARS_MAX = 60;
@@ -32,8 +35,8 @@ final class JsonScalars implements TypeAdapterFactory {
     /** Each one returns null, or throws, if the text does not fit. */
     private static final Map<Class<?>, Function<String, Object>> PARSERS =
             Map.of(
-                    Byte.class, text -> decimal(text).byteValueExact(),
-                    Short.class, text -> decimal(text).shortValueExact(),
+                    Byte.class, JsonScalars::parseByte,
+                    Short.class, JsonScalars::parseShort,
                     Integer.class, text -> decimal(text).intValueExact(),
                     Long.class, text -> decimal(text).longValueExact(),
                     Float.class, JsonScalars::parseFloat,
@@ -95,6 +98,23 @@ final class JsonScalars implements TypeAdapterFactory {
         return new BigDecimal(text.strip());
     }
 
+    private static Byte parseByte(String text) {
+        int number = decimal(text).intValueExact();
+        return fitsBits(number, Byte.SIZE) ? (byte) number : null;
+    }
+
+    private static Short parseShort(String text) {
+        int number = decimal(text).intValueExact();
+        return fitsBits(number, Short.SIZE) ? (short) number : null;
+    }
+
+    /** Java has no unsigned types, so by default the sign bit can hold a part of the number. */
+    private static boolean fitsBits(int number, int bits) {
+        int signedEnd = 1 << (bits - 1);
+        int end = JsonNumbers.mustBeExact() ? signedEnd : 2 * signedEnd;
+        return -signedEnd <= number && number < end;
+    }
+
     private static Boolean parseBoolean(String text) {
         boolean isBoolean = text.equalsIgnoreCase("true") || text.equalsIgnoreCase("false");
         return isBoolean ? Boolean.valueOf(text) : null;
@@ -127,10 +147,13 @@ final class JsonScalars implements TypeAdapterFactory {
     }
 
     private static boolean isInRange(double number, String text) {
-        if (number == 0 && JsonNumbers.mustBeExact()) {
-            return decimal(text).signum() == 0;
+        if (number != 0 && Double.isFinite(number)) {
+            return true;
         }
-        return Double.isFinite(number);
+        if (JsonNumbers.mustBeExact()) {
+            return number == 0 && decimal(text).signum() == 0;
+        }
+        return Double.isFinite(Double.parseDouble(text)); // a float can overflow
     }
 
     /** Such a number is a measurement, and no id or amount. It takes the nearest float. */
@@ -169,8 +192,9 @@ final class JsonScalars implements TypeAdapterFactory {
         @Override
         @SuppressWarnings("unchecked")
         public T read(JsonReader reader) throws IOException {
+            JsonToken token = reader.peek();
             String text =
-                    reader.peek() == JsonToken.BOOLEAN
+                    token == JsonToken.BOOLEAN
                             ? String.valueOf(reader.nextBoolean())
                             : reader.nextString();
             Object value;
@@ -182,15 +206,18 @@ final class JsonScalars implements TypeAdapterFactory {
             if (value != null) {
                 return (T) value;
             }
-            if (!type.isEnum() || Boolean.getBoolean(STRICT_ENUMS)) {
+            boolean isBoolean = type == boolean.class || type == Boolean.class;
+            boolean isConstant = type.isEnum() || isBoolean && token == JsonToken.STRING;
+            if (!isConstant || Boolean.getBoolean(STRICT_ENUMS)) {
                 throw misfit(text, type.getSimpleName(), reader);
             }
+            Boolean fallback = isBoolean ? Boolean.FALSE : null;
             if (!hasWarned.getAndSet(true)) {
                 // Without the constant and its place, which can be sealed data.
-                String warning = "an unknown constant of %s is null: -D%s=true makes it an error";
-                Connection.log(warning.formatted(type.getName(), STRICT_ENUMS), null);
+                String warning = "an unknown constant of %s is %s: -D%s=true makes it an error";
+                Connection.log(warning.formatted(type.getName(), fallback, STRICT_ENUMS), null);
             }
-            return null;
+            return (T) fallback;
         }
     }
 

@@ -49,6 +49,7 @@ final class Step {
             StepFunction<?, ?> function,
             byte[] input,
             int attempts,
+            boolean retriesErrors,
             List<Duration> delays,
             Duration timeout) {
         /** Throws INVALID_REQUEST. */
@@ -60,6 +61,10 @@ final class Step {
             }
             if (fields.containsKey("retry_delay") && !fields.containsKey("attempts")) {
                 throw Mq9Exception.invalidRequest("`retryDelay` of a step needs `attempts`");
+            }
+            boolean retriesErrors = options.get("retry_errors", false);
+            if (retriesErrors && !fields.containsKey("attempts")) {
+                throw Mq9Exception.invalidRequest("`retryErrors` of a step needs `attempts`");
             }
             List<Duration> delays = options.get("retry_delay", RETRY_DELAYS);
             delays.forEach(pause -> Sleeps.checkedMs(pause, "`retryDelay`"));
@@ -73,6 +78,7 @@ final class Step {
                     function,
                     input,
                     options.get("attempts", 0),
+                    retriesErrors,
                     delays,
                     Duration.ofMillis(timeoutMs));
         }
@@ -274,8 +280,8 @@ final class Step {
                 reason instanceof RetryLater
                         || reason instanceof Waits.Suspended
                         || reason instanceof Block.Canceled;
-        // Without attempts, an Error has no row: it ends the attempt of the task, like a crash.
-        boolean isError = !isOfClient && (reason instanceof Exception || plan.attempts != 0);
+        // By default, an Error has no row: it ends the attempt of the task, like a crash.
+        boolean isError = !isOfClient && (reason instanceof Exception || plan.retriesErrors);
         return isError && !Failures.isInterrupt(failure) && !run.link.isStopped();
     }
 

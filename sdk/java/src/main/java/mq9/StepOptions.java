@@ -14,6 +14,14 @@ public final class StepOptions extends Options<StepOptions> {
     }
 
     /**
+     * An {@link Error} counts as one of the {@link #attempts}. Otherwise the caller of the step
+     * gets it at once.
+     */
+    public StepOptions retryErrors(boolean isRetried) {
+        return set("retry_errors", isRetried);
+    }
+
+    /**
      * The pauses before the second try, the third one and so on. The last one applies to all later
      * tries.
      */

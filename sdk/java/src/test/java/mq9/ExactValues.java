@@ -72,6 +72,7 @@ final class ExactValues {
         amountsKeepDigitsAndScale(client);
         decimalsOfAReplay();
         floatsTakeTheNearestValue();
+        scalarsAreTolerantByDefault();
         with(JsonNumbers.EXACT_NUMBERS, ExactValues::fractionsWithoutAType);
         with(
                 JsonNumbers.EXACT_NUMBERS,
@@ -95,7 +96,7 @@ final class ExactValues {
     /** Receivers that were written for release 0.9 expect the Java names. */
     private static void namesAndConstantsByDefault() {
         String json = Json.write(INVOICE);
-        checkEqual("{'total':19.90,'due':'2027-01-04T09:30:00','level':'LOW'}", quoted(json));
+        checkEqual("{'total':19.90,'due':'2027-01-04T09:30','level':'LOW'}", quoted(json));
         String annotated = json.replace("total", "total_due").replace("LOW", "low");
         checkEqual(INVOICE, Json.parse(annotated, Invoice.class));
         checkEqual(
@@ -160,6 +161,14 @@ final class ExactValues {
         checkEqual(1.0 / 3, Json.as(Json.parse("0.33333333333333333333"), Object.class));
     }
 
+    private static void scalarsAreTolerantByDefault() {
+        String json = "{'tiny': 200, 'small': 50000, 'ratio': -1e308, 'paid': ''}";
+        Scalars read = Json.parse(json.replace('\'', '"'), Scalars.class);
+        checkEqual(
+                List.of((byte) 200, (short) 50000, Float.NEGATIVE_INFINITY, false),
+                List.of(read.tiny, read.small, read.ratio, read.paid));
+    }
+
     private static void fractionsWithoutAType() {
         String json = "[19.90, 1e-05, 2e23, 0.10000000000000001, -0.0, 98765432109876543.21]";
         List<Object> expected =
@@ -194,7 +203,7 @@ final class ExactValues {
     private static void timesHaveSecondsAndZones() {
         ZonedDateTime zoned = HALF_PAST.atZone(ZoneId.of("Europe/Berlin"));
         checkEqual(
-                List.of("2027-01-04T09:30:00+01:00[Europe/Berlin]", "09:30:00", "+01:00", "PT1M"),
+                List.of("2027-01-04T09:30:00+01:00[Europe/Berlin]", "09:30", "+01:00", "PT1M"),
                 Json.parse(
                         Json.write(
                                 List.of(
@@ -208,7 +217,7 @@ final class ExactValues {
 
     private static void namesOfJackson() {
         String json = Json.write(INVOICE);
-        checkEqual("{'total_due':19.90,'due':'2027-01-04T09:30:00','level':'low'}", quoted(json));
+        checkEqual("{'total_due':19.90,'due':'2027-01-04T09:30','level':'low'}", quoted(json));
         for (String name : List.of("total_due", "sum", "total")) {
             checkEqual(INVOICE, Json.parse(json.replace("total_due", name), Invoice.class));
         }

@@ -30,6 +30,7 @@ final class Simulations {
         lateAnswers();
         lateSignals();
         reportOfRepeats();
+        errorReachesTheCallerByDefault();
         errorUsesTheAttemptsOfItsStep();
     }
 
@@ -107,6 +108,22 @@ final class Simulations {
         checkEqual(List.of(), report.differences());
     }
 
+    private static void errorReachesTheCallerByDefault() {
+        StepFunction<String, RuntimeException> scan =
+                () -> {
+                    throw new LinkageError("no library");
+                };
+        WorkFunction read =
+                task -> {
+                    try {
+                        return task.step("scan", String.class, new StepOptions().attempts(3), scan);
+                    } catch (LinkageError missing) {
+                        return missing.getMessage();
+                    }
+                };
+        checkEqual("no library", new Simulation(read).run("go").result(String.class));
+    }
+
     private static void errorUsesTheAttemptsOfItsStep() {
         AtomicInteger tries = new AtomicInteger();
         Simulation simulation =
@@ -116,7 +133,7 @@ final class Simulations {
                                 return task.step(
                                         "parse",
                                         String.class,
-                                        new StepOptions().attempts(3),
+                                        new StepOptions().attempts(3).retryErrors(true),
                                         () -> {
                                             throw new AssertionError(
                                                     "try " + tries.incrementAndGet());
