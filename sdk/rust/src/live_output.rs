@@ -21,6 +21,7 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use crate::errors::Error;
+use crate::long_numbers;
 use crate::message::Json;
 use crate::questions::Question;
 use crate::task_link::Link;
@@ -62,6 +63,7 @@ impl Part {
         self.value
             .0
             .as_str()
+            .filter(|_| long_numbers::digits_of(&self.value.0).is_none())
             .filter(|_| ["part", "summary"].contains(&self.kind.as_str()))
             .unwrap_or_default()
     }

@@ -103,7 +103,8 @@ pub(crate) fn digits_of(value: &Value) -> Option<&str> {
 
 /// Whether the program prefers an error to a float that changes a number.
 pub(crate) fn must_be_exact() -> bool {
-    variable("MQ9_EXACT_NUMBERS").is_some_and(|given| given == "1")
+    let given = variable("MQ9_EXACT_NUMBERS").unwrap_or_default();
+    matches!(given.to_lowercase().as_str(), "1" | "true" | "yes" | "on")
 }
 
 /// The nearest float of a long number, for a program that declares no type. Up to 15 digits before

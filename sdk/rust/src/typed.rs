@@ -42,11 +42,9 @@ pub(crate) fn from_value<T: DeserializeOwned>(value: &Value) -> Result<T, Misfit
 /// Converts JSON. The direct result has priority, because only it keeps the order of fields.
 pub(crate) fn from_slice<T: DeserializeOwned>(json: &[u8]) -> Result<T, Misfit> {
     let direct = serde_json::from_slice(json).map_err(Misfit::custom);
-    if direct.is_ok()
-        && long_numbers::long_or_scaled(json, FLOAT_CHARS_MAX)
-            .next()
-            .is_none()
-    {
+    let mut at_risk = long_numbers::long_or_scaled(json, FLOAT_CHARS_MAX);
+    let needs_check = must_be_exact() && at_risk.next().is_some();
+    if direct.is_ok() && !needs_check {
         return direct;
     }
     let Ok(value) = long_numbers::parse(json) else {
@@ -153,7 +151,7 @@ fn without_zone(text: &str) -> Option<&str> {
     is_time.then_some(time)
 }
 
-/// The nearest float. On request, it must keep the whole digits of an id or an amount.
+/// The nearest float. On request, it must be finite, and keep the whole digits of an id or an amount.
 fn nearest<F: FromStr + Display + Copy + Into<f64>>(number: &str, exact_bits: u32) -> Option<F> {
     let float: F = number.parse().ok()?;
     let size = float.into().abs();
@@ -168,8 +166,8 @@ fn nearest<F: FromStr + Display + Copy + Into<f64>>(number: &str, exact_bits: u3
             || Value::from(float.into()).to_string().as_str() == number
             || format!("{float:.0}") == number
     };
-    let fits = !is_at_risk || prints_again() || !must_be_exact();
-    (size.is_finite() && fits).then_some(float)
+    let fits = size.is_finite() && (!is_at_risk || prints_again());
+    (fits || !must_be_exact()).then_some(float)
 }
 
 macro_rules! floats {

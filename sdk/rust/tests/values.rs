@@ -71,7 +71,6 @@ async fn read(field: &str, json: &str) -> Result<Value, Error> {
 async fn misfit_names_its_field() {
     for (field, json) in [
         ("count", "4294967297"),
-        ("ratio", "1e39"),
         ("paid", "\"yes\""),
         ("note", "123456789012345678901234567890"),
     ] {
@@ -100,16 +99,54 @@ async fn float_takes_the_nearest_value_unless_numbers_must_be_exact() {
             assert_eq!(got.unwrap(), Value::from(nearest));
         }
     }
+    let first_logit = |task: RunningTask| async move {
+        let logits: Vec<f32> = task.message.value()?;
+        Ok::<_, Error>(logits[0].to_string())
+    };
+    let masked = Simulation::new(first_logit, "[-1e308]".as_bytes());
+    let got = masked.run().await.result::<String>().ok();
+    assert_eq!(got.as_deref(), (!must_be_exact).then_some("-inf"));
     if !must_be_exact {
         // The other tests of this process must not see the variable.
         let again = Command::new(env::current_exe().unwrap())
             .arg("float_takes_the_nearest_value")
-            .env("MQ9_EXACT_NUMBERS", "1")
+            .env("MQ9_EXACT_NUMBERS", "True")
             .output()
             .unwrap();
         let report = String::from_utf8_lossy(&again.stdout);
         assert!(report.contains("ok. 1 passed"), "{report}");
     }
+}
+
+/// Reads an object in one pass, and expects its tag first.
+struct Tag;
+
+impl<'de> Deserialize<'de> for Tag {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self)
+    }
+}
+
+impl<'de> Visitor<'de> for Tag {
+    type Value = Self;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a tag and a time")
+    }
+
+    fn visit_map<A: de::MapAccess<'de>>(self, mut fields: A) -> Result<Self, A::Error> {
+        fields.next_entry::<String, String>()?;
+        fields.next_entry::<String, u64>()?;
+        Ok(self)
+    }
+}
+
+#[tokio::test]
+async fn fields_keep_their_order_beside_a_long_number() {
+    let parse = |task: RunningTask| async move { task.message.json::<Tag>().map(drop) };
+    let event = r#"{"type": "click", "at": 1798993071}"#;
+    let outcome = Simulation::new(parse, event.as_bytes()).run().await;
+    outcome.result::<()>().unwrap();
 }
 
 #[tokio::test]
