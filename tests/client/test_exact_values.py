@@ -3,7 +3,7 @@
 import copy
 import statistics
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import datetime, time
 from decimal import Decimal
 from typing import Any
 
@@ -71,6 +71,25 @@ async def test_habits_of_other_languages_fit_on_each_way(kind: Any) -> None:
     due = datetime.fromisoformat("2027-01-04T09:30:00+01:00")
     expected = Line(size=1e20, total=Decimal(AMOUNT), due=due, note=ZONED)
     assert [vars(line) for [line] in received] == [vars(expected)] * 4
+
+
+@pytest.mark.parametrize(
+    ("kind", "text", "expected"),
+    [
+        (datetime, "2027-01-04T09:30", "2027-01-04T09:30:00"),
+        (datetime, "2027-01-04T09:30Z", "2027-01-04T09:30:00+00:00"),
+        (datetime, "2027-01-04T09:30+01:00[Europe/Berlin]", "2027-01-04T09:30:00+01:00"),
+        (time, "09:30", "09:30:00"),
+        (datetime, "2027-01-04T09:3", None),
+    ],
+)
+async def test_time_without_seconds_is_a_full_minute(kind: Any, text: str, expected: Any) -> None:
+    async def first(times: list[kind]) -> str:
+        return times[0].isoformat()
+
+    outcome = await simulate(first, [text])
+
+    assert (outcome.state, outcome.result) == ("completed" if expected else "failed", expected)
 
 
 @pytest.mark.parametrize("number", ["375427292089747008", "375427292089747008.000000"])

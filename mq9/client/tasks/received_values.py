@@ -6,9 +6,10 @@
     float        a fraction with more digits than a float    the nearest float
     list, dict   null, which Go sends for an empty one       an empty one
     datetime     a time of Java, with `[Europe/Berlin]`      the time with its offset
+    any time     a time of Java without seconds              the full minute
 
 The first rule needs MQ9_EXACT_NUMBERS=1, because a program can declare a float for a time in
-nanoseconds. The last three rules apply only after the type has refused the value, so its validators
+nanoseconds. The last four rules apply only after the type has refused the value, so its validators
 come first.
 """
 
@@ -28,6 +29,7 @@ from mq9.common.files.exact_json import LongFloat, must_be_exact, significant_di
 
 _INTEGERS_END: Final = 2**53  # Below it, each integer is a float.
 _ZONED_TIME: Final = re.compile(r"\A([-+\d]+T[-+\d:.Z]+)\[[^\[\]]+\]")
+_FULL_MINUTE: Final = re.compile(r"\A(?:[-+\d]+T)?\d\d:\d\d(?=[-+Z]|\Z)")
 _ANY: Final = inspect.AnyType()
 _RECORDS: Final = (inspect.DataclassType, inspect.StructType, inspect.TypedDictType)
 _PYDANTIC_TIMES: Final = ("AwareDatetime", "PastDatetime", "FutureDatetime")
@@ -160,12 +162,17 @@ def _usual_form(value: Any, node: inspect.Type, _place: str) -> Any:
         return []
     if value is None and isinstance(node, inspect.DictType):
         return {}
-    if isinstance(value, str) and _is_time(node) and (zoned := _ZONED_TIME.fullmatch(value)):
-        return zoned[1]
+    if isinstance(value, str) and _is_time(node):
+        return _usual_time(value)
     return value
+
+
+def _usual_time(text: str) -> str:
+    zoned = _ZONED_TIME.fullmatch(text)
+    return _FULL_MINUTE.sub(r"\g<0>:00", zoned[1] if zoned else text)
 
 
 def _is_time(node: inspect.Type) -> bool:
     if isinstance(node, inspect.CustomType):
         return node.cls.__module__ == "pydantic.types" and node.cls.__name__ in _PYDANTIC_TIMES
-    return isinstance(node, inspect.DateTimeType)
+    return isinstance(node, inspect.DateTimeType | inspect.TimeType)
