@@ -64,14 +64,16 @@ class Encoded(Enum):
 
 
 def encoded_for(language: str, version: str, edition: str) -> Encoded:
-    """Return what the stock client with this `lang` and `version` needs encoded."""
+    """Return what the client with this `lang` and `version` needs encoded."""
     if language == _STRICT_LANGUAGE:
         return Encoded.ALL
     if language == "python3" and _ASCII_NATS_PY.match(version):
         return Encoded.OF_BROKER
     if not editions.has(editions.ASCII_HEADERS, edition):
         return Encoded.NOTHING
-    return Encoded.OF_BROKER if language in _DOTNET_LANGUAGES else Encoded.NAMES
+    # A client without `lang` is no stock client, and may rely on the ASCII of the NATS protocol.
+    may_need_ascii = not language or language in _DOTNET_LANGUAGES
+    return Encoded.OF_BROKER if may_need_ascii else Encoded.NAMES
 
 
 def ascii_header(block: bytes, encoded: Encoded) -> bytes:

@@ -87,6 +87,8 @@ def test_imported_card_before_its_worker(shop: Shop, *, counts: bool) -> None:
         ("0.9", "python3", "2.14.0", ENCODED, "%C3%B6"),
         ("0.9", ".NET", "2.6.0", ENCODED, "%C3%B6"),
         ("0.9", "java", "2.26.4", ENCODED, "%C3%B6"),
+        ("0.9", "", "", ENCODED, "%C3%B6"),
+        ("0.8", "", "", REASON, "ö"),
         ("0.8", "go", "1.47.0", REASON, "ö"),
         ("0.8", ".NET", "2.6.0", REASON, "ö"),
         ("0.8", "python3", "2.9.0", ENCODED, "%C3%B6"),

@@ -129,7 +129,8 @@ SERVED_CARDS: Final = Rule(
 ASCII_HEADERS: Final = Rule(
     since="0.9",
     process="broker",
-    default="NATS clients for .NET get [encoded headers](../protocol/basics.md#header-encoding), "
+    default="NATS clients for .NET, and those that send no `lang`, get "
+    "[encoded headers](../protocol/basics.md#header-encoding), "
     "and all stock clients get encoded header names.",
     earlier="They get UTF-8, except for the clients that can never read it.",
     risk="A client that expects ASCII loses characters or headers.",
