@@ -1,6 +1,8 @@
 """A value from another language arrives as it was sent, or an error names its field."""
 
+import base64
 import copy
+import math
 import statistics
 from dataclasses import dataclass, field
 from datetime import datetime, time
@@ -11,6 +13,7 @@ import pydantic
 import pytest
 
 import mq9
+from mq9.client.data.wire import message_from
 from mq9.common.files import exact_json
 from mq9.testing import simulate
 
@@ -157,6 +160,22 @@ async def test_replayed_error_keeps_a_long_fraction() -> None:
             return repr(failure.__cause__)
 
     assert (await simulate(pay, "go")).result == f"ValueError({AMOUNT})"
+
+
+async def test_model_reads_the_infinity_of_the_standard_library() -> None:
+    class Reading(pydantic.BaseModel):
+        value: float
+
+    def is_infinite(reading: Reading) -> bool:
+        return math.isinf(reading.value)
+
+    assert (await simulate(is_infinite, b'{"value": Infinity}')).result is True
+
+
+def test_too_big_a_number_is_infinite_as_json() -> None:
+    message = message_from({"msg_id": 1, "payload": base64.b64encode(b"[9.0e+999]").decode()})
+
+    assert message.json() == [math.inf]
 
 
 def test_long_fraction_works_as_a_float() -> None:

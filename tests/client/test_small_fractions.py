@@ -103,6 +103,7 @@ async def test_each_reader_of_a_task(shared_server: ServerProcess) -> None:
                     await task.answer(part.value.choices[0])
         seen += [event async for event in task.events()]
         seen += [await task.input(), await task.status(), await task.steps(), await task.result()]
+        seen.insert(0, await client.command("TASK.GET", box, task.id.split("/")[-1], fields={}))
 
         assert msgspec.to_builtins(seen)[-1] == 1 / 3  # msgspec refuses a subclass anywhere
         assert await task.result(type=Decimal) == Decimal(THIRD)

@@ -165,7 +165,7 @@ class Message:
 
     def json(self) -> Any:
         """Return the payload decoded as JSON. Raises ValueError if it is not JSON."""
-        return json.loads(self._content(), parse_float=exact_json.parse_for_program)
+        return json.loads(self._content(), parse_float=exact_json.parse_or_infinity)
 
     def _content(self) -> bytes:
         if self.seal_error:

@@ -80,6 +80,7 @@ from mq9.client.requests.queries import Query, QueryOptions, all_messages, first
 from mq9.client.requests.repeats import RepeatedMessages
 from mq9.client.transport.connection import Connection, ConnectOptions, server_list
 from mq9.common.config.limits import FETCH_MESSAGES_DEFAULT
+from mq9.common.files import exact_json
 from mq9.errors import (
     AlreadyExists,
     DeliveryLost,
@@ -220,10 +221,14 @@ class CommandClient:
         while True:
             used = self.own_mailboxes.get(address)
             try:
-                return await self.channel.command(name, arguments, fields, headers, limit_s)
+                reply = await self.channel.command(name, arguments, fields, headers, limit_s)
             except (NotFound, Forbidden) as failure:
                 if not (address and await find_agent(self, address, failure, used)):
                     raise
+            else:
+                if name.startswith("TASK.") and not exact_json.keeps_all_digits():
+                    reply.update(exact_json.for_program(dict(reply)))
+                return reply
 
     async def _remove(
         self, subject_: str, fields: Mapping[str, object], timeout_s: float | None

@@ -282,7 +282,11 @@ class _TypedConverter:
         return self._received.convert(value, convert, checks_numbers=may_have_long_number(payload))
 
     def _from_unmarked(self, payload: bytes) -> Any:
-        return self._from_payload(payload, exact_json.decode(payload))
+        try:
+            value = exact_json.decode(payload)
+        except msgspec.MsgspecError:  # pydantic also reads the NaN and Infinity of `json.dumps`.
+            return self.from_json(payload)
+        return self._from_payload(payload, value)
 
     def __call__(self, message: Message) -> Any:
         value = exact_value(message)

@@ -77,10 +77,13 @@ class TaskReader:
             self.address = reply["moved_to"]
         return reply
 
-    def get_at(self, address: str, **fields: int) -> Awaitable[dict[str, Any]]:
+    async def get_at(self, address: str, **fields: int) -> dict[str, Any]:
         """Send TASK.GET to one mailbox, without following a move."""
         wait_s = fields.get("max_wait_ms", 0) / 1000
-        return self.client.command("TASK.GET", address, self.name, fields=fields, wait_s=wait_s)
+        with exact_json.keeping_all_digits():  # A declared type may need them.
+            return await self.client.command(
+                "TASK.GET", address, self.name, fields=fields, wait_s=wait_s
+            )
 
     def status(self, fields: dict[str, Any]) -> TaskStatus:
         """Decode the status in a reply, which this modifies. Raises NOT_SEALED.
@@ -178,9 +181,7 @@ class TaskReader:
             wait_s = WAIT_S if timeout_s is None else max(0.0, min(WAIT_S, end_s - _now_s()))
             fields = {"after": GENERATION_MAX, "limit": 0, "max_wait_ms": round(wait_s * 1000)}
             try:
-                reply = await self.client.command(
-                    "TASK.GET", self.address, self.name, fields=fields, wait_s=wait_s
-                )
+                reply = await self.get_at(self.address, **fields)
             except UnavailableError as failure:
                 _check_retry(failure, end_s, f"task {self.id}")
                 continue

@@ -67,12 +67,19 @@ def parse_float(text: str) -> float:
 
 @contextmanager
 def keeping_all_digits() -> Iterator[None]:
-    """Let the tasks that start in this block get every `LongFloat`, as the command line does."""
-    token = _keeps_all_digits.set(True)
+    """Let this block, and the tasks that start in it, get every `LongFloat`."""
+    earlier = _keeps_all_digits.get()
+    _keeps_all_digits.set(True)
     try:
         yield
     finally:
-        _keeps_all_digits.reset(token)
+        # `reset` would fail if the garbage collector closes a coroutine in another context.
+        _keeps_all_digits.set(earlier)
+
+
+def keeps_all_digits() -> bool:
+    """Whether the caller is inside `keeping_all_digits`."""
+    return _keeps_all_digits.get()
 
 
 def _is_on(variable: str) -> bool:
@@ -93,6 +100,12 @@ def parse_for_program(text: str) -> float:
     """Convert a JSON number as `parse_float` and then `for_program` do."""
     number = parse_float(text)
     return _number_for_program(number) if isinstance(number, LongFloat) else number
+
+
+def parse_or_infinity(text: str) -> float:
+    """Like `parse_for_program`, but too big a number is infinite, as for `json.loads`."""
+    nearest = float(text)
+    return parse_for_program(text) if isfinite(nearest) else nearest
 
 
 def for_program(value: Any) -> Any:
