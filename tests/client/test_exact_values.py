@@ -83,16 +83,14 @@ async def test_habits_of_other_languages_fit_on_each_way(kind: Any) -> None:
         (datetime, "2027-01-04T09:30Z", "2027-01-04T09:30:00+00:00"),
         (datetime, "2027-01-04T09:30+01:00[Europe/Berlin]", "2027-01-04T09:30:00+01:00"),
         (time, "09:30", "09:30:00"),
-        (datetime, "2027-01-04T09:3", None),
     ],
 )
-async def test_time_without_seconds_is_a_full_minute(kind: Any, text: str, expected: Any) -> None:
+async def test_time_without_seconds_is_a_full_minute(kind: Any, text: str, expected: str) -> None:
     async def first(times: list[kind]) -> str:
         return times[0].isoformat()
 
-    outcome = await simulate(first, [text])
-
-    assert (outcome.state, outcome.result) == ("completed" if expected else "failed", expected)
+    assert (await simulate(first, [text])).result == expected
+    assert (await simulate(first, [text.replace("09:30", "09:3")])).state == "failed"
 
 
 @pytest.mark.parametrize("number", ["375427292089747008", "375427292089747008.000000"])
