@@ -101,4 +101,20 @@ const review = await client.submit(agent.address, { verdict: "ok" });
 for await (const { state } of review.events()) if (state === "input-required") break;
 const [{ question }] = await review.tree();
 assert.deepEqual(question.schema.properties.verdict.enum, ["ok", "wrong"]);
+
+// The schema alone is no report, and replaces none. The first report of the agent does.
+const quiet = await client.agent("quiet-reviewer");
+async function cardAfterSchema() {
+  quiet.work(typed({ input: Review }, () => "ok"));
+  await quiet.reportOrRegister(); // as a heartbeat does
+  const [card] = (await client.command("AGENT.DISCOVER", [], { name: quiet.name })).agents;
+  assert.deepEqual(card.mq9_input_schema.required, ["verdict"]);
+  return card;
+}
+assert.equal((await cardAfterSchema()).report, undefined);
+await client.agentReport({ name: quiet.name, status: "busy", load: 3 });
+const { status, report } = await cardAfterSchema();
+assert.deepEqual([status, report.load], ["busy", 3]);
+await quiet.report({ load: 4 });
+assert.equal((await cardAfterSchema()).report.load, 4);
 await client.drain();

@@ -59,7 +59,8 @@ export class Agent {
   readonly #declarations: Declarations;
   readonly #settings: object;
   #complete = ""; // the address with its owner token
-  #inputFields: Fields = {}; // for the report, which would reset the status of the card
+  #inputFields?: Fields; // the schema of a typed input; empty if the broker has refused it
+  #hasReport = false; // the agent has had more to report than its schema
   readonly #card: Record<string, unknown>;
   readonly #report: Record<string, unknown> = {};
   #reportsSent = 0;
@@ -187,14 +188,20 @@ export class Agent {
   /** Tell the registry the state of the agent, for example `{ status: "busy" }`. The fields stay until they are replaced. */
   async report(fields: Record<string, unknown> = {}): Promise<void> {
     Object.assign(this.#report, fields);
-    const hasSchema = Boolean(this.#inputFields.mq9_input_schema);
+    this.#hasReport = true;
+    await this.reportOrRegister();
+  }
+
+  /** Send all reported fields. Register again if the broker does not know this instance. @internal */
+  async reportOrRegister(): Promise<void> {
+    const hasSchema = Boolean(this.#inputFields?.mq9_input_schema);
     try {
       await this.#sendReport();
     } catch (failure) {
       const isRefused = !(failure instanceof NotFound || failure instanceof UnavailableError);
       if (isRefused && hasSchema) {
-        this.#inputFields.mq9_input_schema = undefined; // a policy or a quota can refuse the schema
-        return this.report();
+        this.#inputFields = {}; // a policy or a quota can refuse the schema
+        return this.reportOrRegister();
       }
       if (!(failure instanceof NotFound) || this.#isClosed) throw failure;
       // The broker does not know this instance.
@@ -209,10 +216,11 @@ export class Agent {
   async #sendReport(): Promise<void> {
     const number = ++this.#reportsSent;
     this.isUnavailable = this.heartbeats.hasLostWorkers(this);
+    this.#hasReport ||= this.isUnavailable;
     const status = this.isUnavailable ? { status: "unavailable" } : {};
     const report = {
       program: this.#card.program,
-      ...this.#inputFields,
+      ...this.#schemaFields(),
       ...this.#report,
       ...status,
       ...this.#identity,
@@ -220,6 +228,13 @@ export class Agent {
     this.isReportDue = true;
     await this.#attach((options) => this.client.command("AGENT.REPORT", [], report, options));
     this.isReportDue = number !== this.#reportsSent; // a newer report may have overtaken this one
+  }
+
+  /** What a typed input adds to a report. The schema alone must not replace what the program has sent with `agentReport`. */
+  #schemaFields(): Fields | undefined {
+    if (!this.#inputFields || this.#hasReport) return this.#inputFields;
+    // An older broker ignores the mark, and would reset the status of the card.
+    return { ...this.#inputFields, mq9_schema_only: true, status: this.#card.status };
   }
 
   /** The next message of the agent; see `Client.receive`. */
@@ -241,8 +256,8 @@ export class Agent {
   work(work: WorkFunction, options: WorkOptions = {}): Consumer {
     const inputSchema = inputSchemas.get(work);
     if (inputSchema?.properties && !options.sealedOnly) {
-      this.#inputFields = { status: this.#card.status, mq9_input_schema: inputSchema };
-      this.report().catch(() => {}); // the next heartbeat repeats it
+      this.#inputFields = { mq9_input_schema: inputSchema };
+      this.reportOrRegister().catch(() => {}); // the next heartbeat repeats it
     }
     return this.client.work(this.address, work, { ...options, agentName: this.name });
   }

@@ -114,7 +114,7 @@ export class Heartbeats {
     this.#senders += 1;
     for (let agent = this.#queue.shift(); agent; agent = this.#queue.shift()) {
       try {
-        if (this.agents.has(agent)) await agent.report();
+        if (this.agents.has(agent)) await agent.reportOrRegister();
       } catch (failure) {
         if (this.agents.has(agent))
           this.client.logger.warn(`agent ${agent.name}: ${failure}; retrying`);
