@@ -35,13 +35,14 @@ func unmarshal(data []byte, into any) error {
 	}
 	if err == nil && hasLargeNumber(data) {
 		warnIfRounded(data, kind)
+		warnIfAnyRounds(data, kind)
 	}
 	return err
 }
 
 // warnIfRounded is no error, because a program can declare a float for an approximate amount.
 func warnIfRounded(data []byte, kind reflect.Type) {
-	if _, isKnown := roundingTypes.Load(kind); isKnown || !declaresFloat(kind, nil) {
+	if _, isKnown := roundingTypes.Load(kind); isKnown || !declares(kind, isFloat, nil) {
 		return
 	}
 	if _, err := rewriteParts(data, kind, "value", refuseRounding); err != nil {
@@ -55,22 +56,37 @@ func warnIfRounded(data []byte, kind reflect.Type) {
 	}
 }
 
-// declaresFloat spares most types a second decoding.
-func declaresFloat(kind reflect.Type, parents []reflect.Type) bool {
+// warnIfAnyRounds looks at the parts that json.Unmarshal stores in an `any`.
+func warnIfAnyRounds(data []byte, kind reflect.Type) {
+	if hasWarnedOfInteger.Load() || mustBeExact() || !declares(kind, isAny, nil) {
+		return
+	}
+	_, _ = rewriteParts(data, kind, "value", func(value any, kind reflect.Type) (any, error) {
+		if isAny(kind) {
+			warnOfRoundedIntegers(value)
+		}
+		return value, nil
+	})
+}
+
+// declares reports whether a type has a selected part. It spares most types a second decoding.
+func declares(kind reflect.Type, selects func(reflect.Type) bool, parents []reflect.Type) bool {
 	if slices.Contains(parents, kind) {
 		return false
 	}
 	parents = append(parents, kind)
 	switch kind.Kind() {
 	case reflect.Pointer, reflect.Slice, reflect.Array, reflect.Map:
-		return declaresFloat(kind.Elem(), parents)
+		return declares(kind.Elem(), selects, parents)
 	case reflect.Struct:
 		return slices.ContainsFunc(jsonFields(kind), func(field reflect.StructField) bool {
-			return declaresFloat(field.Type, parents)
+			return declares(field.Type, selects, parents)
 		})
 	}
-	return isFloat(kind)
+	return selects(kind)
 }
+
+func isAny(kind reflect.Type) bool { return kind.Kind() == reflect.Interface }
 
 func isFloat(kind reflect.Type) bool {
 	return kind.Kind() == reflect.Float32 || kind.Kind() == reflect.Float64

@@ -5,6 +5,7 @@ package mq9
 import (
 	"bytes"
 	"encoding/json"
+	"log/slog"
 	"maps"
 	"math"
 	"math/big"
@@ -13,6 +14,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 )
 
 const largeDigits = 16 // a float64 has every integer with fewer digits
@@ -90,6 +92,30 @@ func isRoundedIn(number json.Number, bits int) bool {
 	}
 	float, _ := strconv.ParseFloat(number.String(), bits) // an overflow prints no digits
 	return strconv.FormatFloat(float, 'f', -1, bits) != number.String()
+}
+
+var hasWarnedOfInteger atomic.Bool
+
+// warnOfRoundedIntegers is for a result of decodeExact whose numbers become floats. It warns once,
+// without the number and its place, which can be sealed data.
+func warnOfRoundedIntegers(value any) {
+	switch value := value.(type) {
+	case json.Number:
+		isRounded := len(value) >= largeDigits && isInteger(value) && isRoundedIn(value, 64)
+		if isRounded && !hasWarnedOfInteger.Swap(true) {
+			slog.Warn(
+				"mq9: a large integer is a float that prints other digits: MQ9_EXACT_NUMBERS=1 makes it a json.Number",
+			)
+		}
+	case map[string]any:
+		for _, item := range value {
+			warnOfRoundedIntegers(item)
+		}
+	case []any:
+		for _, item := range value {
+			warnOfRoundedIntegers(item)
+		}
+	}
 }
 
 // hasLargeNumber reports whether JSON has a number that a float64 would change.

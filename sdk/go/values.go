@@ -203,8 +203,14 @@ func decodeExact(data []byte, into *any) error {
 func withFloats(value any) any {
 	switch value := value.(type) {
 	case json.Number:
-		if !fitsFloat(value) || changesAsFloat(value) && mustBeExact() {
+		if !fitsFloat(value) {
 			return value
+		}
+		if changesAsFloat(value) {
+			if mustBeExact() {
+				return value
+			}
+			warnOfRoundedIntegers(value)
 		}
 		number, _ := value.Float64() // it fits
 		return number

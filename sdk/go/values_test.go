@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"log"
 	"reflect"
 	"runtime"
 	"strings"
@@ -43,6 +44,34 @@ func TestLargeNumberIsAFloatByDefault(t *testing.T) {
 	expectEqual(t, decoded, []any{1234567890123456.8, 0x1p60, 1798993071123456789.0})
 	whole, _ := decodeJSON(data)
 	expectEqual(t, whole, []any{1234567890123456.8, 0x1p60, json.Number("1798993071123456789")})
+}
+
+func TestRoundedIntegerCausesOneWarning(t *testing.T) {
+	type record struct {
+		ID   int64
+		Note any
+	}
+	defer log.SetOutput(log.Writer())
+	warnings := func(data string, into any) int {
+		var logged strings.Builder
+		log.SetOutput(&logged)
+		hasWarnedOfInteger.Store(false)
+		for range 2 {
+			expectEqual(t, decodeInto([]byte(data), into), nil)
+		}
+		expectEqual(t, strings.Contains(logged.String(), largeID[:9]), false)
+		return strings.Count(logged.String(), "MQ9_EXACT_NUMBERS")
+	}
+	const nested = `{"note":[` + largeID + `]}`
+	const harmless = `{"note":[1000000000000000000,-1000000000000000000000,1234567890123456.789]}`
+	for _, into := range []any{new(any), new(map[string]any), new(map[string][]any), new(record)} {
+		t.Setenv("MQ9_EXACT_NUMBERS", "1")
+		expectEqual(t, warnings(nested, into), 0)
+		t.Setenv("MQ9_EXACT_NUMBERS", "")
+		expectEqual(t, warnings(nested, into), 1)
+		expectEqual(t, warnings(harmless, into), 0)
+	}
+	expectEqual(t, warnings(`{"id":`+largeID+`,"note":1}`, new(record)), 0)
 }
 
 func TestSpellingsOfExactNumbers(t *testing.T) {

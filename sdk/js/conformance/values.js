@@ -1,10 +1,23 @@
 /** Large numbers and instances on their way through a task. habits.js runs them. */
 
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { connect, simulate } from "mq9";
 
 const ID = 1323460789004140544n; // a float has it exactly, but prints ...500
 const replay = (task) => task.sleep("replay", 3_600_000);
+
+// A process logs one warning for integers that print other digits, and none for round ones.
+const program = `import { parseJson } from "${new URL("../dist/esm/values.js", import.meta.url)}";
+console.warn = console.log;
+parseJson("[${10n ** 18n},${-(10n ** 21n)},${2n ** 53n},${ID + 1n},1234567890123456.789]");
+console.log("round");
+parseJson("[${ID},${-ID}]");
+parseJson("${ID}");`;
+const logged = execFileSync(process.execPath, ["--input-type=module", "-e", program], {
+  encoding: "utf8",
+});
+assert.match(logged, /^round\nmq9: [^\d\n]*MQ9_EXACT_NUMBERS=1[^\d\n]*\n$/);
 
 // Without MQ9_EXACT_NUMBERS, only an integer that no float holds is a BigInt.
 const report = new TextEncoder().encode(`[1234567890123456.789,${ID},${ID + 1n}]`);

@@ -1,4 +1,4 @@
-/** Decides which type a number in JSON gets, so that it keeps its digits. No IO. */
+/** Decides which type a number in JSON gets, so that it keeps its digits, or else warns. */
 
 import { variable } from "./files.js";
 
@@ -38,13 +38,31 @@ export function largeNumberIn(token: string): bigint | LargeDecimal | undefined 
   const printed = String(Number(token));
   if (fraction === undefined) {
     const integer = BigInt(whole);
-    const isMeantAsFloat = printed === whole || mark === FLOAT_MARK || !mustBeExact();
-    return isMeantAsFloat && fitsFloat(integer) ? undefined : integer;
+    if (!fitsFloat(integer)) return integer;
+    if (printed === whole || mark === FLOAT_MARK) return undefined;
+    if (mustBeExact()) return integer;
+    warnIfRounded(whole);
+    return undefined;
   }
   if (!mustBeExact()) return undefined;
   const padded = (printed.includes(".") ? printed : `${printed}.`).padEnd(token.length, "0");
   const isWholeFloat = !/[1-9]/.test(fraction) && fitsFloat(BigInt(whole));
   return padded === token || isWholeFloat ? undefined : new LargeDecimal(token);
+}
+
+let hasWarned = false;
+
+/** Warns once, without the number and its place, which can be sealed data. */
+function warnIfRounded(integer: string): void {
+  if (hasWarned) return;
+  const printedDigits = Number(integer)
+    .toExponential()
+    .replace(/\.|e.*/g, "");
+  if (printedDigits.padEnd(integer.length, "0") === integer) return; // as for 1e21
+  hasWarned = true;
+  console.warn(
+    "mq9: a large integer is a number that prints other digits: MQ9_EXACT_NUMBERS=1 makes it a BigInt",
+  );
 }
 
 /** Whether the program prefers all digits to a plain number. */
