@@ -111,8 +111,10 @@ final class JsonScalars implements TypeAdapterFactory {
     /** Java has no unsigned types, so by default the sign bit can hold a part of the number. */
     private static boolean fitsBits(int number, int bits) {
         int signedEnd = 1 << (bits - 1);
-        int end = JsonNumbers.mustBeExact() ? signedEnd : 2 * signedEnd;
-        return -signedEnd <= number && number < end;
+        if (number < signedEnd) {
+            return number >= -signedEnd;
+        }
+        return number < 2 * signedEnd && !JsonNumbers.mustBeExact();
     }
 
     private static Boolean parseBoolean(String text) {
