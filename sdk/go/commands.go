@@ -912,7 +912,7 @@ func (c *commands) AgentRegister(ctx context.Context, agentCard map[string]any) 
 		ctx,
 		modelWaits*c.timeout,
 		"",
-		c.own.withOwner(agentCard),
+		c.withOwner(ctx, agentCard),
 		&struct{}{},
 		"AGENT.REGISTER",
 	)
@@ -920,13 +920,30 @@ func (c *commands) AgentRegister(ctx context.Context, agentCard map[string]any) 
 
 // AgentReport updates the status of an agent, selected by its `name` or `mailbox`. This also renews its TTL.
 func (c *commands) AgentReport(ctx context.Context, report map[string]any) error {
-	return c.call(ctx, 0, "", c.own.withOwner(report), &struct{}{}, "AGENT.REPORT")
+	return c.call(ctx, 0, "", c.withOwner(ctx, report), &struct{}{}, "AGENT.REPORT")
 }
 
 // AgentUnregister removes an agent, selected by its mailbox or its name, from the registry.
 func (c *commands) AgentUnregister(ctx context.Context, mailbox, name string) error {
-	selection := c.own.withOwner(fields{"mailbox": optional(mailbox), "name": optional(name)})
+	selection := c.withOwner(ctx, fields{"mailbox": optional(mailbox), "name": optional(name)})
 	return c.call(ctx, 0, "", selection, &struct{}{}, "AGENT.UNREGISTER")
+}
+
+// withOwner returns the body of a command about an agent. The agent key gives the token of a forgotten one.
+func (c *commands) withOwner(ctx context.Context, body map[string]any) map[string]any {
+	if body = c.own.withOwner(body); !c.own.hasForgotten.Load() {
+		return body
+	}
+	address, _ := body["mailbox"].(string)
+	if name, _ := body["name"].(string); address == "" && canBeName(name) {
+		address, _ = c.lookUp(ctx, name) // the command reports a broker that does not respond
+	}
+	isLocal := address != "" && clusterOf(address) == ""
+	if isLocal && (c.openWithKey(ctx, address) || c.own.has(address)) {
+		body = maps.Clone(body)
+		body["mailbox"] = c.own.complete(address)
+	}
+	return body
 }
 
 // DiscoverOptions are the options of AgentDiscover.

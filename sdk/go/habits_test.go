@@ -315,3 +315,24 @@ func TestWebhookHidesItsSecret(t *testing.T) {
 		t.Fatal(text.String())
 	}
 }
+
+// The agent key gives the token of a forgotten agent for its card.
+func TestCardOfAForgottenAgent(t *testing.T) {
+	ctx, client, _ := open(t)
+	zebra, err := client.Agent(ctx, "Forgotten Zebra", "", AgentOptions{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	zebra.Close()
+	card := map[string]any{"name": zebra.Name}
+	expectEqual(t, client.AgentRegister(ctx, card), nil)
+	for number := range endedAgentsMax {
+		other := fmt.Sprint("other", number)
+		client.own.add(other, other, "")()
+	}
+	expectEqual(t, client.own.has(zebra.Address), false)
+	expectEqual(t, client.AgentReport(ctx, card), nil)
+	expectEqual(t, client.AgentUnregister(ctx, zebra.Address, ""), nil)
+	expectEqual(t, client.AgentRegister(ctx, map[string]any{"name": "New Zebra"}), nil)
+	expectEqual(t, client.AgentUnregister(ctx, "", "New Zebra"), nil)
+}

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 )
 
 const endedAgentsMax = 1024
@@ -19,6 +20,8 @@ type ownAgents struct {
 	names     map[string]string     // complete addresses, by name of the agent
 	ended     []*ownAgent           // those that may be forgotten, the oldest first
 	endedMax  int
+
+	hasForgotten atomic.Bool
 }
 
 type ownMailbox struct {
@@ -130,6 +133,7 @@ func (o *ownAgents) retireIfUnused(agent *ownAgent) {
 	if o.ended = append(o.ended, agent); len(o.ended) <= o.endedMax {
 		return
 	}
+	o.hasForgotten.Store(true)
 	oldest := o.ended[0].agentID
 	o.ended = slices.Delete(o.ended, 0, 1)
 	if o.names[oldest.name] == oldest.complete {

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { ownerToken } from "../dist/esm/agent-names.js";
+import { connect } from "../dist/esm/index.js";
 import { derivedAddresses, OwnAgents } from "../dist/esm/own-agents.js";
 
 const KEY = "the agent key";
@@ -25,3 +26,16 @@ assert(agents.has("secret.dead"));
 agents.onMailboxRemoved("secret");
 release();
 assert.deepEqual(known(), ["twice"]);
+
+// The agent key gives the token of a forgotten agent for its card. A new name needs none.
+const client = await connect();
+const zebra = await client.agent("Forgotten Zebra");
+await zebra.close();
+await client.agentRegister({ name: zebra.name });
+for (let number = 0; client.ownAgents.has(zebra.address); number++)
+  client.ownAgents.add(`other${number}`, `other${number}`, "")();
+await client.agentReport({ name: zebra.name, status: "busy" });
+await client.agentUnregister(zebra.address);
+await client.agentRegister({ name: "New Zebra" });
+await client.agentUnregister(undefined, { name: "New Zebra" });
+await client.close();

@@ -933,12 +933,31 @@ export class CommandClient {
 
   /** Register an agent, and return all fields of the reply. @internal */
   register(agentCard: object, options: CommandOptions = {}): Promise<Fields> {
-    return this.#modelCommand("AGENT.REGISTER", this.ownAgents.withOwner(agentCard), options);
+    return this.#asOwner(agentCard, options, (card) =>
+      this.#modelCommand("AGENT.REGISTER", card, options),
+    );
+  }
+
+  /** Send a command about an agent. The agent key gives the token of a forgotten one. */
+  async #asOwner<T>(
+    fields: object,
+    options: CallOptions,
+    send: (body: object) => Promise<T>,
+  ): Promise<T> {
+    const body: Fields = this.ownAgents.withOwner(fields);
+    if (!this.ownAgents.hasForgotten) return send(body);
+    const address = String(body.mailbox || (await this.names.lookUp(body.name ?? "", options)));
+    if (address.includes("@")) return send(body);
+    await this.openWithKey(address).catch((failure) => {
+      if (!(failure instanceof RequestError)) throw failure; // the name of a new agent can be an invalid address
+    });
+    const isOwn = this.ownAgents.has(address);
+    return send(isOwn ? { ...body, mailbox: this.ownAgents.complete(address) } : body);
   }
 
   /** Update the status of an agent, selected by its `name` or `mailbox`. This also renews its TTL. Throws NotFound. */
   async agentReport(report: object, options: CallOptions = {}): Promise<void> {
-    await this.command("AGENT.REPORT", [], this.ownAgents.withOwner(report), options);
+    await this.#asOwner(report, options, (body) => this.command("AGENT.REPORT", [], body, options));
   }
 
   /** Remove an agent from the registry. Throws NotFound. */
@@ -946,11 +965,10 @@ export class CommandClient {
     mailbox?: Address,
     options: { name?: string } & CallOptions = {},
   ): Promise<void> {
-    const selection = this.ownAgents.withOwner({
-      mailbox: mailbox && String(mailbox),
-      name: options.name,
-    });
-    await this.#remove(subject("AGENT.UNREGISTER"), selection, options);
+    const selection = { mailbox: mailbox && String(mailbox), name: options.name };
+    await this.#asOwner(selection, options, (body) =>
+      this.#remove(subject("AGENT.UNREGISTER"), body, options),
+    );
   }
 
   /** Agents that can do what `query` describes, the best match first. Without it: all agents, newest first. */

@@ -48,6 +48,7 @@ export class OwnAgents {
   readonly #mailboxes = new Map<string, OwnMailbox>(); // by public address
   readonly #names = new Map<string, OwnAgent>();
   readonly #ended = new Set<OwnAgent>(); // those that may be forgotten, the oldest first
+  hasForgotten = false;
 
   constructor(private readonly endedMax = ENDED_AGENTS_MAX) {}
 
@@ -106,6 +107,7 @@ export class OwnAgents {
   }
 
   #forget(agent: OwnAgent): void {
+    this.hasForgotten = true;
     this.#ended.delete(agent);
     if (this.#names.get(agent.name) === agent) this.#names.delete(agent.name);
     for (const address of agent.addresses.map((each) => publicAddress(each))) {

@@ -1087,10 +1087,29 @@ public class Commands {
 
     final Fields register(Map<String, ?> card, Map<String, String> headers) {
         return callWith(
-                timeout.multipliedBy(MODEL_WAITS),
-                headers,
-                "AGENT.REGISTER",
-                ownAgents.withOwner(card));
+                timeout.multipliedBy(MODEL_WAITS), headers, "AGENT.REGISTER", withOwner(card));
+    }
+
+    /** The body of a command about an agent. The agent key gives the token of a forgotten one. */
+    private Map<String, ?> withOwner(Map<String, ?> fields) {
+        Map<String, ?> body = ownAgents.withOwner(fields);
+        if (!ownAgents.hasForgotten()) {
+            return body;
+        }
+        String address = Objects.toString(body.get("mailbox"), "");
+        if (address.isEmpty()) {
+            address = names.verify(Objects.toString(body.get("name"), ""));
+        }
+        try {
+            if (address.contains("@") || !opensWithKey(address) && !ownAgents.has(address)) {
+                return body;
+            }
+        } catch (Mq9Exception.RequestError invalid) {
+            return body; // the name of a new agent can be an invalid address
+        }
+        Map<String, Object> completed = new LinkedHashMap<>(body);
+        completed.put("mailbox", ownAgents.complete(address));
+        return completed;
     }
 
     /**
@@ -1098,12 +1117,12 @@ public class Commands {
      * renews its TTL.
      */
     public void agentReport(Map<String, ?> report) {
-        call("AGENT.REPORT", ownAgents.withOwner(report));
+        call("AGENT.REPORT", withOwner(report));
     }
 
     /** Removes an agent, selected by its {@code name} or {@code mailbox}, from the registry. */
     public void agentUnregister(Map<String, ?> selection) {
-        call("AGENT.UNREGISTER", ownAgents.withOwner(selection));
+        call("AGENT.UNREGISTER", withOwner(selection));
     }
 
     /**

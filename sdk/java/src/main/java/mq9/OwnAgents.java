@@ -41,6 +41,7 @@ final class OwnAgents {
     private final Map<String, String> names = new ConcurrentHashMap<>(); // by name of the agent
     private final Set<Id> ended = new LinkedHashSet<>(); // may be forgotten, the oldest first
     private final int endedMax;
+    private volatile boolean hasForgotten;
 
     OwnAgents(int endedMax) {
         this.endedMax = endedMax;
@@ -133,6 +134,7 @@ final class OwnAgents {
     }
 
     private void forget(Id id) {
+        hasForgotten = true;
         ended.remove(id);
         names.remove(id.name(), id.complete());
         String address = Wire.publicAddress(id.complete());
@@ -154,6 +156,10 @@ final class OwnAgents {
     String nameAt(String address) {
         OwnMailbox mailbox = mailboxes.get(Wire.publicAddress(address));
         return mailbox == null ? null : mailbox.agentName;
+    }
+
+    boolean hasForgotten() {
+        return hasForgotten;
     }
 
     boolean has(String address) {

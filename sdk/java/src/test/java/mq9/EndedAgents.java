@@ -34,6 +34,21 @@ final class EndedAgents {
         checkEqual(List.of("twice"), known(agents));
     }
 
+    /** The agent key gives the token. A new name needs none. */
+    static void cardOfAForgottenAgent(Client client) {
+        Agent zebra = client.agent("Forgotten Zebra", "");
+        zebra.close();
+        Map<String, String> card = Map.of("name", "Forgotten Zebra");
+        client.agentRegister(card);
+        for (int number = 0; client.ownAgents.has(zebra.address()); number++) {
+            client.ownAgents.add("other" + number, "other" + number, "").run();
+        }
+        client.agentReport(card);
+        client.agentUnregister(Map.of("mailbox", zebra.address()));
+        client.agentRegister(Map.of("name", "New Zebra"));
+        client.agentUnregister(Map.of("name", "New Zebra"));
+    }
+
     private static Runnable start(OwnAgents agents, String name, String key) {
         return agents.add(name, name + "~" + AgentNames.ownerToken(key, name), KEY);
     }

@@ -91,6 +91,7 @@ final class Habits {
             numbers();
             headerBlock();
             EndedAgents.run();
+            EndedAgents.cardOfAForgottenAgent(client);
             Simulations.run();
             Concurrency.run(client);
             Forms.run(client);
