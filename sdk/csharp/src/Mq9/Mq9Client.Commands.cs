@@ -323,14 +323,20 @@ public sealed partial class Mq9Client
     public Task AgentRegisterAsync(
         object agentCard,
         CancellationToken cancellationToken = default
-    ) => CallAsync(RegisterCommand(Values.ToObject(agentCard, "the card")), cancellationToken);
+    ) =>
+        CallAsOwnerAsync(
+            RegisterCommand,
+            Values.ToObject(agentCard, "the card"),
+            cancellationToken
+        );
 
     /// <summary>
     /// Updates the status of an agent, selected by its <c>name</c> or <c>mailbox</c>. This also renews its TTL.
     /// </summary>
     public Task AgentReportAsync(object report, CancellationToken cancellationToken = default) =>
-        CallAsync(
-            new("AGENT.REPORT", OwnAgents.WithOwner(Values.ToObject(report, "the report"))),
+        CallAsOwnerAsync(
+            body => new("AGENT.REPORT", body),
+            Values.ToObject(report, "the report"),
             cancellationToken
         );
 
@@ -340,11 +346,9 @@ public sealed partial class Mq9Client
         string? name = null,
         CancellationToken cancellationToken = default
     ) =>
-        CallAsync(
-            new(
-                "AGENT.UNREGISTER",
-                OwnAgents.WithOwner(new() { ["mailbox"] = mailbox, ["name"] = name })
-            ),
+        CallAsOwnerAsync(
+            body => new("AGENT.UNREGISTER", body),
+            new() { ["mailbox"] = mailbox, ["name"] = name },
             cancellationToken
         );
 
@@ -654,6 +658,44 @@ public sealed partial class Mq9Client
 
     internal Command RegisterCommand(JsonObject card) =>
         ModelCommand("AGENT.REGISTER", OwnAgents.WithOwner(card));
+
+    /// <summary>Sends a command about an agent. The agent key gives the token of a forgotten one.</summary>
+    private async Task CallAsOwnerAsync(
+        Func<JsonObject, Command> command,
+        JsonObject body,
+        CancellationToken cancellation
+    )
+    {
+        body = OwnAgents.WithOwner(body);
+        if (OwnAgents.HasForgotten)
+        {
+            await RecallAsync(body, cancellation).ConfigureAwait(false);
+        }
+        await CallAsync(command(body), cancellation).ConfigureAwait(false);
+    }
+
+    private async Task RecallAsync(JsonObject body, CancellationToken cancellation)
+    {
+        var address =
+            Wire.Optional(body["mailbox"]?.ToString())
+            ?? await VerifyAsync($"{body["name"]}", cancellation).ConfigureAwait(false);
+        if (address is "" || address.Contains('@'))
+        {
+            return;
+        }
+        try
+        {
+            await OpenWithKeyAsync(address, cancellation).ConfigureAwait(false);
+        }
+        catch (RequestException) // the name of a new agent can be an invalid address
+        {
+            return;
+        }
+        if (OwnAgents.Has(address))
+        {
+            body["mailbox"] = OwnAgents.Complete(address);
+        }
+    }
 
     internal Task<Reply> CallAsync(Command command, CancellationToken cancellation) =>
         CallAsync(command, WireJson.Default.Reply, cancellation);

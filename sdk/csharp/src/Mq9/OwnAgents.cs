@@ -17,6 +17,8 @@ internal sealed class OwnAgents(int endedMax)
     private readonly ConcurrentDictionary<string, string> _byName = [];
     private readonly List<Id> _ended = []; // those that may be forgotten, the oldest first
 
+    public bool HasForgotten { get; private set; }
+
     public static OwnAgents Of(string servers) =>
         ByServers.GetOrAdd(servers, _ => new(EndedAgentsMax));
 
@@ -146,6 +148,7 @@ internal sealed class OwnAgents(int endedMax)
 
     private void Forget(Id id)
     {
+        HasForgotten = true;
         _ended.Remove(id);
         _byName.TryRemove(KeyValuePair.Create(id.Name, id.Complete));
         var address = Wire.PublicAddress(id.Complete);

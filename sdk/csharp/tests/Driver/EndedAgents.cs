@@ -1,9 +1,28 @@
+using System.Text.Json.Nodes;
+
 namespace Mq9.Tests;
 
 /// <summary>A program forgets the agents that have ended, unless it needs their tokens.</summary>
 internal static class EndedAgents
 {
     private const string Key = "the agent key";
+
+    /// <summary>The agent key gives the token. A new name needs none.</summary>
+    public static async Task CardOfAForgottenAgentAsync(Mq9Client client)
+    {
+        var zebra = await client.AgentAsync("Forgotten Zebra");
+        await zebra.DisposeAsync();
+        var card = new JsonObject { ["name"] = zebra.Name };
+        await client.AgentRegisterAsync(card);
+        for (var number = 0; client.OwnAgents.Has(zebra.Address); number++)
+        {
+            client.OwnAgents.Add($"other{number}", $"other{number}", null)();
+        }
+        await client.AgentReportAsync(new JsonObject { ["name"] = zebra.Name });
+        await client.AgentUnregisterAsync(zebra.Address);
+        await client.AgentRegisterAsync(new JsonObject { ["name"] = "New Zebra" });
+        await client.AgentUnregisterAsync(name: "New Zebra");
+    }
 
     public static void Run()
     {

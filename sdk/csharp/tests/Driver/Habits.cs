@@ -46,6 +46,7 @@ internal static class Habits
         await ExplicitForms.RunAllAsync();
         await LoopRounds.RunAllAsync();
         await using var client = await Mq9Client.ConnectAsync(null, Quiet);
+        await EndedAgents.CardOfAForgottenAgentAsync(client);
         await Concurrency.RunAllAsync(client).WaitAsync(Patience);
         Func<Mq9Client, string, Task>[] tests =
         [
