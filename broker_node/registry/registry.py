@@ -587,7 +587,7 @@ class Registry:
             status=body.status or "",
             body=_encode(body.fields),
         )
-        if SCHEMA_ONLY in body.fields:
+        if body.fields.get(SCHEMA_ONLY) is True:
             last = self._last_report(agent, pending)
             report = _with_schema_only(report, body, last, instance or last or registered)
         if len(report.body) > max(agent.report_bytes, _HEARTBEAT_BYTES):

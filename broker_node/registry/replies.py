@@ -96,7 +96,7 @@ def _report_fields(report: Report) -> dict[str, Any]:
     """Return what the program has reported, and beside it the schema that its client has added."""
     reported = msgspec.json.decode(report.body)
     fields = {INPUT_SCHEMA: reported.pop(INPUT_SCHEMA)} if INPUT_SCHEMA in reported else {}
-    if SCHEMA_ONLY not in reported:
+    if reported.get(SCHEMA_ONLY) is not True:
         fields["report"] = reported
     return fields
 

@@ -247,3 +247,12 @@ def test_schema_keeps_a_report_that_is_not_durable_yet(
     [agent] = broker.discover()["agents"]
     assert (agent["status"], agent["report"]["load"]) == ("busy", 3)
     assert agent["mq9_input_schema"] == {"type": "object"}
+
+
+def test_report_that_denies_the_schema_mark_replaces_the_last(make_broker: MakeBroker) -> None:
+    broker = make_broker(None)
+    start(broker, "v1")
+    beat(broker, "v1", load=3)
+    beat(broker, "v1", load=4, mq9_schema_only=False)
+    [agent] = broker.discover()["agents"]
+    assert agent["report"]["load"] == 4
