@@ -51,7 +51,20 @@ class Parcel:
 
 
 @pytest.mark.parametrize("kind", [list[Line], list[LineModel]])
-async def test_habits_of_other_languages_fit_on_each_way(kind: Any) -> None:
+async def test_null_is_no_list_by_default(kind: Any) -> None:
+    async def replace(_: kind) -> None: ...
+
+    outcome = await simulate(replace, [{"size": 1, "tags": None}])
+
+    assert outcome.state == "failed"
+    assert "tags" in outcome.reason
+
+
+@pytest.mark.parametrize("kind", [list[Line], list[LineModel]])
+async def test_habits_of_other_languages_fit_on_each_way(
+    kind: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MQ9_NULL_AS_EMPTY", "1")
     json = (
         f'[{{"size": 100000000000000000000, "total": {AMOUNT}, "tags": null, "prices": null,'
         f' "gifts": null, "due": "{ZONED}", "note": "{ZONED}"}}]'

@@ -9,8 +9,9 @@
     any time     a time of Java without seconds              the full minute
 
 The first rule needs MQ9_EXACT_NUMBERS=1, because a program can declare a float for a time in
-nanoseconds. The last four rules apply only after the type has refused the value, so its validators
-come first.
+nanoseconds. The rule for null needs MQ9_NULL_AS_EMPTY=1, because a program can rely on its type to
+refuse a null. The last four rules apply only after the type has refused the value, so its
+validators come first.
 """
 
 from __future__ import annotations
@@ -25,7 +26,12 @@ from typing import Any, Final
 
 from msgspec import inspect
 
-from mq9.common.files.exact_json import LongFloat, must_be_exact, significant_digits
+from mq9.common.files.exact_json import (
+    LongFloat,
+    must_be_exact,
+    significant_digits,
+    takes_null_as_empty,
+)
 
 _INTEGERS_END: Final = 2**53  # Below it, each integer is a float.
 _ZONED_TIME: Final = re.compile(r"\A([-+\d]+T[-+\d:.Z]+)\[[^\[\]]+\]")
@@ -158,9 +164,10 @@ def _would_change(value: Any, node: inspect.Type) -> bool:
 def _usual_form(value: Any, node: inspect.Type, _place: str) -> Any:
     if isinstance(value, LongFloat) and isinstance(node, inspect.FloatType):
         return float(value)
-    if value is None and isinstance(node, inspect.CollectionType):
+    is_empty = value is None and takes_null_as_empty()
+    if is_empty and isinstance(node, inspect.CollectionType):
         return []
-    if value is None and isinstance(node, inspect.DictType):
+    if is_empty and isinstance(node, inspect.DictType):
         return {}
     if isinstance(value, str) and _is_time(node):
         return _usual_time(value)

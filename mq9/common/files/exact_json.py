@@ -91,6 +91,11 @@ def must_be_exact() -> bool:
     return _is_on("MQ9_EXACT_NUMBERS")
 
 
+def takes_null_as_empty() -> bool:
+    """Whether a declared list or dictionary accepts null, which Go sends for an empty one."""
+    return _is_on("MQ9_NULL_AS_EMPTY")
+
+
 def _number_for_program(number: LongFloat) -> float:
     is_requested = _is_on("MQ9_EXACT_FRACTIONS") or must_be_exact()
     return number if is_requested or _keeps_all_digits.get() else float(number)
