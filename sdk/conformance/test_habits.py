@@ -76,10 +76,11 @@ def rust() -> list[str]:
     return [*shell, f'{script} "$@"', "driver"]
 
 
-def test_rust_forgets_ended_agents(rust: list[str]) -> None:
+def test_rust_forgets_ended_agents(rust: list[str], start_server: MakeServer) -> None:
     """The program in sdk/rust/src/driver/ended_agents.rs."""
     done = subprocess.run(
         [*rust, "ended-agents"],
+        env={**os.environ, "MQ9_URL": start_server().url},
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,

@@ -855,38 +855,50 @@ impl Client {
 
     /// Register or replace an agent. The card contains `name` or `mailbox`, and any fields that describe the agent.
     pub async fn agent_register<T: Serialize + ?Sized>(&self, agent_card: &T) -> Result<(), Error> {
-        self.call_model(
-            "AGENT.REGISTER",
-            &self.core.own_agents.with_owner(Json::new(agent_card)?.0),
-        )
-        .await
-        .map(drop)
+        let card = Json::new(agent_card)?.0;
+        let card = self.with_owner(card).await?;
+        self.call_model("AGENT.REGISTER", &card).await.map(drop)
     }
 
     /// Update the status of an agent, selected by its `name` or `mailbox`. This also renews its lifetime.
     pub async fn agent_report<T: Serialize + ?Sized>(&self, report: &T) -> Result<(), Error> {
-        self.call(
-            "AGENT.REPORT",
-            &[],
-            self.core.own_agents.with_owner(Json::new(report)?.0),
-        )
-        .await
-        .map(drop)
+        let report = Json::new(report)?.0;
+        let report = self.with_owner(report).await?;
+        self.call("AGENT.REPORT", &[], report).await.map(drop)
     }
 
     /// Remove an agent, selected by its mailbox or its name, from the registry.
     pub fn agent_unregister(&self) -> Unregister<Reply<()>> {
         let client = self.clone();
         Unregister::call(move |options| async move {
-            let selection = client
-                .core
-                .own_agents
-                .with_owner(json!({"mailbox": options.mailbox, "name": options.name}));
+            let selection = json!({"mailbox": options.mailbox, "name": options.name});
+            let selection = client.with_owner(selection).await?;
             client
                 .call("AGENT.UNREGISTER", &[], selection)
                 .await
                 .map(drop)
         })
+    }
+
+    /// The body of a command about an agent. The agent key gives the token of a forgotten one.
+    async fn with_owner(&self, body: Value) -> Result<Value, Error> {
+        let own = &self.core.own_agents;
+        let mut body = own.with_owner(body);
+        if !own.has_forgotten() {
+            return Ok(body);
+        }
+        let text = |name| body[name].as_str().unwrap_or_default();
+        let address = match text("mailbox") {
+            "" => Box::pin(self.look_up(text("name"))).await?,
+            mailbox => mailbox.into(),
+        };
+        if address.is_empty() || address.contains('@') {
+            return Ok(body);
+        }
+        if Box::pin(self.try_key(&address)).await || own.has(&address) {
+            body["mailbox"] = own.complete(&address).into();
+        }
+        Ok(body)
     }
 
     /// Take an agent out of routing and discovery, until [`agent_restore`](Self::agent_restore).

@@ -67,6 +67,7 @@ struct Tables {
     names: HashMap<String, String>,         // by name of the agent
     uses: HashMap<AgentId, Use>,
     ended: VecDeque<AgentId>, // those that may be forgotten, the oldest first
+    has_forgotten: bool,
 }
 
 impl Tables {
@@ -89,6 +90,7 @@ impl Tables {
     }
 
     fn forget(&mut self, id: &AgentId) {
+        self.has_forgotten = true;
         self.uses.remove(id);
         if self.names.get(&id.name) == Some(&id.complete) {
             self.names.remove(&id.name);
@@ -202,6 +204,10 @@ impl OwnAgents {
         let mut agents = tables.names.iter();
         let (name, _) = agents.find(|(_, own)| public_address(own) == public_address(address))?;
         Some(name.clone())
+    }
+
+    pub fn has_forgotten(&self) -> bool {
+        self.tables().has_forgotten
     }
 
     pub fn has(&self, address: &str) -> bool {

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use serde_json::json;
+use tokio::runtime::Builder;
 
 use crate::agent_names::owner_token;
+use crate::errors::Error;
 use crate::own_agents::{ENDED_AGENTS_MAX, OwnAgents, derived_addresses};
 
 const KEY: &str = "the agent key";
@@ -38,5 +40,25 @@ pub(super) fn run() {
     drop(running);
     run_others();
     assert_eq!(known(), [false, false, false, true]);
+    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(card_of_a_forgotten_agent()).unwrap();
     println!("done");
+}
+
+/// The agent key gives the token. A new name needs none.
+async fn card_of_a_forgotten_agent() -> Result<(), Error> {
+    let client = crate::connect("").await?;
+    let zebra = client.agent("Forgotten Zebra", "").await?;
+    let address = zebra.address.clone();
+    zebra.close().await;
+    let card = json!({"name": "Forgotten Zebra"});
+    client.agent_register(&card).await?;
+    for other in (0..ENDED_AGENTS_MAX).map(|number| format!("other{number}")) {
+        drop(client.core.own_agents.add(&other, &other, ""));
+    }
+    assert!(!client.core.own_agents.has(&address));
+    client.agent_report(&card).await?;
+    client.agent_unregister().mailbox(&address).await?;
+    client.agent_register(&json!({"name": "New Zebra"})).await?;
+    client.agent_unregister().name("New Zebra").await
 }
