@@ -578,15 +578,7 @@ class Registry:
         self._check_owner(body, registered, client)
         change = self._change(agent, self._commit_for(agent.key), now_ms)
         instance = self.instances.reporter(change, body)
-        previous = instance or registered
-        report = Report(
-            last_seen_ms=now_ms,
-            ttl_s=previous.ttl_s if body.ttl_s is None else body.ttl_s,
-            heartbeat_s=previous.heartbeat_s if body.heartbeat_s is None else body.heartbeat_s,
-            state=body.state or self._state(agent.name),
-            status=body.status or "",
-            body=_encode(body.fields),
-        )
+        report = self._report_in(body, agent, instance or registered, now_ms)
         if body.fields.get(SCHEMA_ONLY) is True:
             last = self._last_report(agent, pending)
             report = _with_schema_only(report, body, last, instance or last or registered)
@@ -615,6 +607,19 @@ class Registry:
             self._stage_report(change, self._report_of(agent, primary, report.state), done)
         else:
             change.then(done)
+
+    def _report_in(
+        self, body: AgentBody, agent: Agent, previous: Instance | Agent | Registration, now_ms: int
+    ) -> Report:
+        """Return the report of a request. Its timers default to those of `previous`."""
+        return Report(
+            last_seen_ms=now_ms,
+            ttl_s=previous.ttl_s if body.ttl_s is None else body.ttl_s,
+            heartbeat_s=previous.heartbeat_s if body.heartbeat_s is None else body.heartbeat_s,
+            state=body.state or self._state(agent.name),
+            status=body.status or "",
+            body=_encode(body.fields),
+        )
 
     def keep_alive(self, renewals: Iterable[Renewal]) -> list[int]:
         """Renew leases. Return the number of instances that each lease has on this broker."""
