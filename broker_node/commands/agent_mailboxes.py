@@ -86,7 +86,7 @@ def _create_if_owned(
     except Mq9Error as failure:
         give_up(failure)
         return
-    _resume_waiting(partition, address)
+    partition.resume_awaiting(address)
 
 
 def _stop_waiting(partition: Partition, address: bytes, resume: Callable[[], None]) -> bool:
@@ -98,12 +98,6 @@ def _stop_waiting(partition: Partition, address: bytes, resume: Callable[[], Non
     if not waiting:
         del partition.awaiting_mailbox[address]
     return True
-
-
-def _resume_waiting(partition: Partition, address: bytes) -> None:
-    """Run the requests that wait for a mailbox, which exists."""
-    for resume in partition.awaiting_mailbox.pop(address, ()):
-        resume()
 
 
 def find_reservation(
@@ -133,7 +127,7 @@ def find_reservation(
     def on_owner(owner: MailboxOwner | None) -> None:
         audited_create(owner)
         if is_created:
-            _resume_waiting(partition, address)
+            partition.resume_awaiting(address)
 
     def on_resolved(found: str) -> None:
         nonlocal is_agent_name

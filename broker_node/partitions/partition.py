@@ -186,7 +186,12 @@ class Partition:
             self.mailboxes, self.writer, self.on_task_due, self.on_task_replaced
         )
         self.transfers = Transfers(
-            self.writer, self.delay_queue, self._owner, self.on_task_received, self.on_note
+            self.writer,
+            self.delay_queue,
+            self._owner,
+            self.on_task_received,
+            self.on_note,
+            self.resume_awaiting,
         )
         self._id_mover = IdMover(self.mailboxes)
         self.replies = RecordedReplies(self.mailboxes)
@@ -289,6 +294,11 @@ class Partition:
             )
 
         self.run_when_visible(mailbox, start, request.fail)
+
+    def resume_awaiting(self, address: bytes) -> None:
+        """Run the requests that wait for a mailbox that now exists, before later ones can."""
+        for resume in self.awaiting_mailbox.pop(address, ()):
+            resume()
 
     def client_error(self, failure: Mq9Error) -> Mq9Error:
         """Return the error for the client: UNAVAILABLE if another broker can repair the data."""

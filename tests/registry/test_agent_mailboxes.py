@@ -10,9 +10,9 @@ import msgspec
 import pytest
 
 from broker_node.commands.all_brokers import Agents
-from broker_node.registry.clients import OnMailboxOwner
+from broker_node.registry.clients import MailboxOwner, OnMailboxOwner
 from mq9.protocol.agent_names import address_of
-from mq9.testing.broker import InProcessBroker, InProcessClient
+from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.mailbox.leaps import leap
 from tests.registry.steps import register
 
@@ -311,3 +311,25 @@ def test_sends_behind_a_pipelined_create_keep_their_order(broker: InProcessBroke
     stored = client.command("MSG.QUERY.orders", {"encoding": "text"})["messages"]
     assert [each["payload"] for each in stored] == ["first", "second"]
     assert not broker.broker.partition.awaiting_mailbox
+
+
+def test_sends_keep_their_order_if_a_transfer_creates_the_mailbox(
+    broker: InProcessBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, worker = broker.client(), broker.client()
+    worker.command("MAILBOX.CREATE", {"name": "jobs"})
+    worker.send("jobs", b"job")
+    [job] = worker.command("MSG.FETCH.jobs", {**EARLIEST, "config": {"fence": True}})["messages"]
+    ack = {"group_name": "g", "msg_id": job["msg_id"], "fence": job["fence"]}
+    slow = SlowAgents()
+    monkeypatch.setattr(broker.broker.agents, "find_mailbox_owner", slow.find_mailbox_owner)
+    client.publish("MSG.SEND.orders", b"first")
+    sends = [{"to": "orders", "payload": "transfer"}]
+    worker.publish("MSG.ACK.jobs", {**ack, "sends": sends}, header_block(msg_id="report"))
+    on_send, on_transfer = slow.lookups
+    on_transfer(MailboxOwner())
+    client.publish("MSG.SEND.orders", b"second")
+    on_send(MailboxOwner())
+    stored = client.command("MSG.QUERY.orders", {"encoding": "text"})["messages"]
+    sent = [each["payload"] for each in stored if each["payload"] != "transfer"]
+    assert sent == ["first", "second"]

@@ -203,11 +203,13 @@ class Transfers:
         owner: TransferOwner,
         on_task: Callable[[Transfer, Mailbox, int], None],
         on_note: Callable[[StorageBackend, bytes, bytes], None],
+        on_created: Callable[[bytes], None],
     ) -> None:
         """Open the transfers of a partition, and resume those that its store still has.
 
         `on_task` is called with the msg_id, in the atomic block that stores a message with an
         `opening` or a `receipt`. `on_note` gets an address and a note for it, in an atomic block.
+        `on_created` gets the address of a target that was missing, when it exists.
         """
         self.is_closed = False
         self.outbox: RemoteMailboxes | None = None  # None without peers
@@ -217,6 +219,7 @@ class Transfers:
         self._owner = owner
         self._on_task = on_task
         self._on_note = on_note
+        self._on_created = on_created
         self._mailboxes = writer.mailboxes
         self._shard = self._mailboxes.durable.shard
         self._backends = self._mailboxes.durable, self._mailboxes.memory
@@ -487,6 +490,7 @@ class Transfers:
         except Mq9Error as failure:
             done(failure)
         else:
+            self._on_created(addresses[0])
             self._check_here(backend, addresses, inquiry, done)
 
     def _create_target(
