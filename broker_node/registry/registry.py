@@ -580,7 +580,10 @@ class Registry:
         instance = self.instances.reporter(change, body)
         report = self._report_in(body, agent, instance or registered, now_ms)
         if body.fields.get(SCHEMA_ONLY) is True:
-            last = self._last_report(agent, pending)
+            # The agent keeps only the report of its primary.
+            shown = None if agent.roster is None else agent.roster.shown
+            is_primary = instance is None or shown in (None, instance)
+            last = self._last_report(agent, pending) if is_primary else None
             report = _with_schema_only(report, body, last, instance or last or registered)
         if len(report.body) > max(agent.report_bytes, _HEARTBEAT_BYTES):
             self._check_space(agent.account)

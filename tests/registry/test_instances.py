@@ -7,8 +7,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
+from broker_node.registry.requests import parse_agent
 from mq9.common.config.limits import AGENT_INSTANCE_PLACE_S, EXPIRED_CARD_KEEP_S
 from mq9.errors import Mq9Error, NotFound
 from tests.cluster.discovery_cluster import DiscoveryCluster
@@ -247,6 +249,16 @@ def test_schema_keeps_a_report_that_is_not_durable_yet(
     [agent] = broker.discover()["agents"]
     assert (agent["status"], agent["report"]["load"]) == ("busy", 3)
     assert agent["mq9_input_schema"] == {"type": "object"}
+
+
+def test_schema_gives_no_instance_the_program_of_another(make_broker: MakeBroker) -> None:
+    broker = make_broker(None)
+    start(broker, "v0", program="a.py")
+    start(broker, "v1", program="b.py")
+    beat(broker, "v1", program="b.py")
+    beat(broker, "v0", program="a.py", mq9_schema_only=True, mq9_input_schema={"type": "object"})
+    newcomer = parse_agent(msgspec.json.encode(card("v2", program="b.py")))
+    assert broker.registry.instances.summary(newcomer)["other_programs"] == ["a.py"]
 
 
 def test_report_that_denies_the_schema_mark_replaces_the_last(make_broker: MakeBroker) -> None:
