@@ -56,7 +56,7 @@ async def test_forgotten_agent_is_found_with_the_agent_key(client: mq9.Client) -
     assert not known_agents(client)
 
 
-@pytest.mark.parametrize("name", ["zebra.{}", "Zebra {}"])
+@pytest.mark.parametrize("name", ["zebra.{}", "Zebra {}", ".net{}", "v1..{}"])
 async def test_forgotten_agent_can_be_unregistered(client: mq9.Client, name: str) -> None:
     client.agent_records.ended_max = 0
     async with client.agent(name := name.format(uuid.uuid4().hex[:8])) as me:

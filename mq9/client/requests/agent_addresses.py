@@ -25,7 +25,7 @@ from mq9.client.data.older_forms import warn
 from mq9.client.requests.agent_key import known_key
 from mq9.errors import Forbidden, Mq9Error, NotFound, RequestError
 from mq9.protocol.address import address_for
-from mq9.protocol.agent_names import dead_letter_address, owner_token
+from mq9.protocol.agent_names import address_of, dead_letter_address, owner_token
 
 if TYPE_CHECKING:
     from mq9.client.requests.commands import CommandClient
@@ -217,7 +217,8 @@ async def address_with_key(client: CommandClient, text: object) -> str:
     if text in client.own_mailboxes:
         address = client.own_mailboxes[text]
     else:
-        address = text if looks_like_address(text) else await _look_up(client, text)
+        is_address = looks_like_address(text) and address_of(text) == text
+        address = text if is_address else await _look_up(client, text)
     if address:
         await open_with_key(client, address)
     complete = client.own_mailboxes.get(address, address)
