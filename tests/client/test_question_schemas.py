@@ -109,7 +109,9 @@ async def test_callers_get_the_schema_unless_it_must_stay_hidden(
 
 @pytest.mark.anyio
 @pytest.mark.slow
-async def test_input_schema_changes_no_status_and_fails_no_report(server: ServerProcess) -> None:
+async def test_input_schema_survives_a_report_and_adds_no_field_to_it(
+    server: ServerProcess,
+) -> None:
     async def review(_: Review) -> None: ...
 
     async def pay(_: Payment) -> None: ...
