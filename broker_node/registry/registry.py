@@ -581,8 +581,8 @@ class Registry:
         report = self._report_in(body, agent, instance or registered, now_ms)
         if body.fields.get(SCHEMA_ONLY) is True:
             # The agent keeps only the report of its primary.
-            shown = None if agent.roster is None else agent.roster.shown
-            is_primary = instance is None or shown in (None, instance)
+            primary = agent.roster and (agent.roster.shown or agent.roster.primary)
+            is_primary = instance is None or primary in (None, instance)
             last = self._last_report(agent, pending) if is_primary else None
             report = _with_schema_only(report, body, last, instance or last or registered)
         if len(report.body) > max(agent.report_bytes, _HEARTBEAT_BYTES):
