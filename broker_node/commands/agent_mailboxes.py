@@ -7,9 +7,6 @@ that no client contacts gets no mailbox.
 
 The registration also reserves the address: CREATE asks the registry too, so that no other client
 gets the agent's mail (docs/design/routing.md#implicit-mailboxes).
-
-In a cluster, the answer takes time. A request for an existing mailbox does not wait, so those that
-wait must run as soon as the mailbox exists, or later ones would overtake them.
 """
 
 from __future__ import annotations
@@ -45,11 +42,11 @@ def create_missing(request: Request, run: Callable[[Request], None], reject: Don
             run(request)
 
     def give_up(failure: Mq9Error | None) -> None:
-        if _stop_waiting(partition, address, resume):
+        if partition.awaited.remove(address, resume):
             reject(failure)
 
     def on_owner(owner: MailboxOwner | None) -> None:
-        if resume in partition.awaiting_mailbox.get(address, ()):
+        if partition.awaited.has(address, resume):
             _create_if_owned(partition, address, owner, give_up)
 
     def on_unknown() -> None:
@@ -60,7 +57,7 @@ def create_missing(request: Request, run: Callable[[Request], None], reject: Don
         )
         give_up(error("UNAVAILABLE", reason=reason))
 
-    partition.awaiting_mailbox.setdefault(address, {})[resume] = None
+    partition.awaited.add(address, resume)
     is_send = request.command.name == "MSG.SEND"
     try:
         request.broker.agents.find_mailbox_owner(
@@ -86,18 +83,7 @@ def _create_if_owned(
     except Mq9Error as failure:
         give_up(failure)
         return
-    partition.resume_awaiting(address)
-
-
-def _stop_waiting(partition: Partition, address: bytes, resume: Callable[[], None]) -> bool:
-    """Remove a request from those that wait for a mailbox. Returns False if it has run already."""
-    waiting = partition.awaiting_mailbox.get(address, {})
-    if resume not in waiting:
-        return False
-    del waiting[resume]
-    if not waiting:
-        del partition.awaiting_mailbox[address]
-    return True
+    partition.awaited.resume(address)
 
 
 def find_reservation(
@@ -127,7 +113,7 @@ def find_reservation(
     def on_owner(owner: MailboxOwner | None) -> None:
         audited_create(owner)
         if is_created:
-            partition.resume_awaiting(address)
+            partition.awaited.resume(address)
 
     def on_resolved(found: str) -> None:
         nonlocal is_agent_name

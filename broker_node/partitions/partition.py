@@ -29,6 +29,7 @@ from broker_node.base.holdings import holds
 from broker_node.base.scans import Scan
 from broker_node.mailbox.archive.archiver import Archiver
 from broker_node.mailbox.archive.uploader import Uploader
+from broker_node.mailbox.awaited import AwaitedMailboxes
 from broker_node.mailbox.context.context import Contexts
 from broker_node.mailbox.context.entries import ConversationEntries
 from broker_node.mailbox.host import PartitionHost
@@ -123,8 +124,7 @@ class Partition:
         self._fence = secrets.randbits(62)
         self._is_closed = False
         self._timer = PartitionTimer(host, lambda: self.timers)
-        # By address, in their order: the requests that wait to learn who owns a missing mailbox.
-        self.awaiting_mailbox: dict[bytes, dict[Callable[[], None], None]] = {}
+        self.awaited = AwaitedMailboxes()
 
         # The two stores of mailboxes.
         self.durable = StorageBackend(
@@ -191,7 +191,7 @@ class Partition:
             self._owner,
             self.on_task_received,
             self.on_note,
-            self.resume_awaiting,
+            self.awaited,
         )
         self._id_mover = IdMover(self.mailboxes)
         self.replies = RecordedReplies(self.mailboxes)
@@ -294,11 +294,6 @@ class Partition:
             )
 
         self.run_when_visible(mailbox, start, request.fail)
-
-    def resume_awaiting(self, address: bytes) -> None:
-        """Run the requests that wait for a mailbox that now exists, before later ones can."""
-        for resume in self.awaiting_mailbox.pop(address, ()):
-            resume()
 
     def client_error(self, failure: Mq9Error) -> Mq9Error:
         """Return the error for the client: UNAVAILABLE if another broker can repair the data."""

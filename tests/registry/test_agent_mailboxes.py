@@ -310,26 +310,33 @@ def test_sends_behind_a_pipelined_create_keep_their_order(broker: InProcessBroke
     broker.broker.agents = agents
     stored = client.command("MSG.QUERY.orders", {"encoding": "text"})["messages"]
     assert [each["payload"] for each in stored] == ["first", "second"]
-    assert not broker.broker.partition.awaiting_mailbox
+    assert not broker.broker.partition.awaited
 
 
-def test_sends_keep_their_order_if_a_transfer_creates_the_mailbox(
-    broker: InProcessBroker, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("order", [("send", "transfer"), ("transfer", "send")], ids="-".join)
+@pytest.mark.parametrize("answered_first", [0, 1])
+def test_sends_and_transfers_keep_their_order_while_their_mailbox_is_created(
+    broker: InProcessBroker,
+    monkeypatch: pytest.MonkeyPatch,
+    order: tuple[str, str],
+    answered_first: int,
 ) -> None:
-    client, worker = broker.client(), broker.client()
-    worker.command("MAILBOX.CREATE", {"name": "jobs"})
-    worker.send("jobs", b"job")
-    [job] = worker.command("MSG.FETCH.jobs", {**EARLIEST, "config": {"fence": True}})["messages"]
-    ack = {"group_name": "g", "msg_id": job["msg_id"], "fence": job["fence"]}
+    client = broker.client()
+    client.command("MAILBOX.CREATE", {"name": "jobs"})
+    client.send("jobs", b"job")
+    [job] = client.command("MSG.FETCH.jobs", {**EARLIEST, "config": {"fence": True}})["messages"]
+    sends = [{"to": "orders", "payload": "transfer"}]
+    ack = {"group_name": "g", "msg_id": job["msg_id"], "fence": job["fence"], "sends": sends}
     slow = SlowAgents()
     monkeypatch.setattr(broker.broker.agents, "find_mailbox_owner", slow.find_mailbox_owner)
-    client.publish("MSG.SEND.orders", b"first")
-    sends = [{"to": "orders", "payload": "transfer"}]
-    worker.publish("MSG.ACK.jobs", {**ack, "sends": sends}, header_block(msg_id="report"))
-    on_send, on_transfer = slow.lookups
-    on_transfer(MailboxOwner())
-    client.publish("MSG.SEND.orders", b"second")
-    on_send(MailboxOwner())
+    for kind in order:
+        if kind == "send":
+            client.publish("MSG.SEND.orders", b"send")
+        else:
+            client.publish("MSG.ACK.jobs", ack, header_block(msg_id="report"))
+    slow.lookups.pop(answered_first)(MailboxOwner())
+    client.publish("MSG.SEND.orders", b"later")
+    slow.lookups.pop()(MailboxOwner())
     stored = client.command("MSG.QUERY.orders", {"encoding": "text"})["messages"]
-    sent = [each["payload"] for each in stored if each["payload"] != "transfer"]
-    assert sent == ["first", "second"]
+    assert [each["payload"] for each in stored] == [*order, "later"]
+    assert not broker.broker.partition.awaited

@@ -52,6 +52,7 @@ from typing import Final, Protocol
 import msgspec
 
 from broker_node.base.callbacks import Done, ignore_result
+from broker_node.mailbox.awaited import AwaitedMailboxes, Resume
 from broker_node.mailbox.model import Definition, Mailbox, StorageBackend, Transfer
 from broker_node.mailbox.tasks.labels import holder_of
 from broker_node.mailbox.writing.admission import Offer, admit, from_transfer
@@ -203,13 +204,12 @@ class Transfers:
         owner: TransferOwner,
         on_task: Callable[[Transfer, Mailbox, int], None],
         on_note: Callable[[StorageBackend, bytes, bytes], None],
-        on_created: Callable[[bytes], None],
+        awaited: AwaitedMailboxes,
     ) -> None:
         """Open the transfers of a partition, and resume those that its store still has.
 
         `on_task` is called with the msg_id, in the atomic block that stores a message with an
         `opening` or a `receipt`. `on_note` gets an address and a note for it, in an atomic block.
-        `on_created` gets the address of a target that was missing, when it exists.
         """
         self.is_closed = False
         self.outbox: RemoteMailboxes | None = None  # None without peers
@@ -219,7 +219,7 @@ class Transfers:
         self._owner = owner
         self._on_task = on_task
         self._on_note = on_note
-        self._on_created = on_created
+        self._awaited = awaited
         self._mailboxes = writer.mailboxes
         self._shard = self._mailboxes.durable.shard
         self._backends = self._mailboxes.durable, self._mailboxes.memory
@@ -458,40 +458,48 @@ class Transfers:
         """Check mailboxes of this partition, and call `done`.
 
         If one does not exist, an agent may have registered it. The check then asks the registry,
-        and continues in `_on_owner`.
+        and continues when the mailbox exists.
         """
         for index, address in enumerate(addresses):
+            if self._mailboxes.lookup(address) is None:
+                resume = partial(self._check_here, backend, addresses[index:], inquiry, done)
+                self._await_target(address, inquiry, resume, done)
+                return
             try:
-                if self._mailboxes.lookup(address) is None:
-                    on_owner = partial(self._on_owner, backend, addresses[index:], inquiry, done)
-                    self._owner.find_mailbox_owner(address.decode("utf-8", "replace"), on_owner)
-                    return
                 self._check_target(backend, address, inquiry)
             except Mq9Error as failure:
                 done(failure)
                 return
         done(None)
 
-    def _on_owner(
-        self,
-        backend: StorageBackend,
-        addresses: list[bytes],
-        inquiry: TransferCheck,
-        done: Done,
-        owner: MailboxOwner | None,
+    def _await_target(
+        self, address: bytes, inquiry: TransferCheck, resume: Resume, fail: Done
     ) -> None:
-        """Create the first of these mailboxes, and then check all of them."""
+        """Call `resume` when a missing mailbox exists, or `fail` if it cannot be created."""
+
+        def give_up(failure: Mq9Error) -> None:
+            self._awaited.remove(address, resume)
+            fail(failure)
+
+        def on_owner(owner: MailboxOwner | None) -> None:
+            if not self._awaited.has(address, resume):
+                return  # Another request has created the mailbox, and has resumed the check.
+            try:
+                if self.is_closed:
+                    raise _moving_error()
+                # Other protocols create mailboxes without resuming those that wait.
+                if self._mailboxes.lookup(address) is None:
+                    self._create_target(address, inquiry, owner)
+            except Mq9Error as failure:
+                give_up(failure)
+            else:
+                self._awaited.resume(address)
+
+        self._awaited.add(address, resume)
         try:
-            if self.is_closed:
-                raise _moving_error()
-            # A concurrent request may have created the mailbox meanwhile.
-            if self._mailboxes.lookup(addresses[0]) is None:
-                self._create_target(addresses[0], inquiry, owner)
+            self._owner.find_mailbox_owner(address.decode("utf-8", "replace"), on_owner)
         except Mq9Error as failure:
-            done(failure)
-        else:
-            self._on_created(addresses[0])
-            self._check_here(backend, addresses, inquiry, done)
+            give_up(failure)
 
     def _create_target(
         self, address: bytes, inquiry: TransferCheck, owner: MailboxOwner | None
