@@ -7,6 +7,7 @@ creates the mailbox resumes all that wait for it, or later requests would overta
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import ExitStack
 
 Resume = Callable[[], None]
 
@@ -37,5 +38,7 @@ class AwaitedMailboxes:
 
     def resume(self, address: bytes) -> None:
         """Run everything that waits for a mailbox, which now exists."""
-        for resume in self._waiting.pop(address, ()):
-            resume()
+        # An exit stack calls all of them, even if one raises. It begins with its last callback.
+        with ExitStack() as stack:
+            for resume in reversed(self._waiting.pop(address, {})):
+                stack.callback(resume)

@@ -10,7 +10,9 @@ import msgspec
 import pytest
 
 from broker_node.commands.all_brokers import Agents
+from broker_node.mailbox.awaited import AwaitedMailboxes
 from broker_node.registry.clients import MailboxOwner, OnMailboxOwner
+from mq9.errors import error
 from mq9.protocol.agent_names import address_of
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.mailbox.leaps import leap
@@ -340,3 +342,29 @@ def test_sends_and_transfers_keep_their_order_while_their_mailbox_is_created(
     stored = client.command("MSG.QUERY.orders", {"encoding": "text"})["messages"]
     assert [each["payload"] for each in stored] == [*order, "later"]
     assert not broker.broker.partition.awaited
+
+
+def test_waiter_that_raises_drops_none_behind_it() -> None:
+    awaited, ran = AwaitedMailboxes(), []
+    awaited.add(b"orders", lambda: ran.remove("absent"))
+    awaited.add(b"orders", lambda: ran.append("first"))
+    awaited.add(b"orders", lambda: ran.append("second"))
+    with pytest.raises(ValueError, match="not in list"):
+        awaited.resume(b"orders")
+    assert ran == ["first", "second"]
+
+
+def test_check_of_a_transfer_reports_a_target_that_cannot_be_read(
+    broker: InProcessBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    broker.client().command("MAILBOX.CREATE", {"name": "jobs"})
+    partition, failure, results = broker.broker.partition, error("UNAVAILABLE", reason="test"), []
+    source = partition.mailboxes.lookup(b"jobs")
+
+    def unreadable(_mailboxes, _address):
+        raise failure
+
+    with monkeypatch.context() as patch:
+        patch.setattr(type(partition.mailboxes), "lookup", unreadable)
+        partition.transfers.check(source, [b"orders"], results.append)
+    assert results == [failure]

@@ -461,14 +461,16 @@ class Transfers:
         and continues when the mailbox exists.
         """
         for index, address in enumerate(addresses):
-            if self._mailboxes.lookup(address) is None:
-                resume = partial(self._check_here, backend, addresses[index:], inquiry, done)
-                self._await_target(address, inquiry, resume, done)
-                return
             try:
-                self._check_target(backend, address, inquiry)
+                is_missing = self._mailboxes.lookup(address) is None
+                if not is_missing:
+                    self._check_target(backend, address, inquiry)
             except Mq9Error as failure:
                 done(failure)
+                return
+            if is_missing:
+                resume = partial(self._check_here, backend, addresses[index:], inquiry, done)
+                self._await_target(address, inquiry, resume, done)
                 return
         done(None)
 
