@@ -6,8 +6,10 @@ creates the mailbox resumes all that wait for it, or later requests would overta
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
-from contextlib import ExitStack
+
+log = logging.getLogger("mq9.mailboxes")
 
 Resume = Callable[[], None]
 
@@ -38,7 +40,8 @@ class AwaitedMailboxes:
 
     def resume(self, address: bytes) -> None:
         """Run everything that waits for a mailbox, which now exists."""
-        # An exit stack calls all of them, even if one raises. It begins with its last callback.
-        with ExitStack() as stack:
-            for resume in reversed(self._waiting.pop(address, {})):
-                stack.callback(resume)
+        for resume in self._waiting.pop(address, ()):
+            try:
+                resume()
+            except Exception:  # It must reach neither the other waiters nor the mailbox's creator.
+                log.exception("a bug in work that waited for a mailbox")

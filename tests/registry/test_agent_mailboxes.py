@@ -344,14 +344,17 @@ def test_sends_and_transfers_keep_their_order_while_their_mailbox_is_created(
     assert not broker.broker.partition.awaited
 
 
-def test_waiter_that_raises_drops_none_behind_it() -> None:
+def test_waiter_that_raises_is_logged_and_drops_none_behind_it(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     awaited, ran = AwaitedMailboxes(), []
     awaited.add(b"orders", lambda: ran.remove("absent"))
     awaited.add(b"orders", lambda: ran.append("first"))
+    awaited.add(b"orders", lambda: ran[7])
     awaited.add(b"orders", lambda: ran.append("second"))
-    with pytest.raises(ValueError, match="not in list"):
-        awaited.resume(b"orders")
+    awaited.resume(b"orders")
     assert ran == ["first", "second"]
+    assert [record.exc_info[0] for record in caplog.records] == [ValueError, IndexError]
 
 
 def test_check_of_a_transfer_reports_a_target_that_cannot_be_read(
