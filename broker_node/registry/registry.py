@@ -580,10 +580,7 @@ class Registry:
         instance = self.instances.reporter(change, body)
         report = self._report_in(body, agent, instance or registered, now_ms)
         if body.fields.get(SCHEMA_ONLY) is True:
-            # The agent keeps only the report of its primary.
-            primary = agent.roster and (agent.roster.shown or agent.roster.primary)
-            is_primary = instance is None or primary in (None, instance)
-            last = self._last_report(agent, pending) if is_primary else None
+            last = self._last_report(agent, pending) if _is_primary(agent, instance) else None
             report = _with_schema_only(report, body, last, instance or last or registered)
         if len(report.body) > max(agent.report_bytes, _HEARTBEAT_BYTES):
             self._check_space(agent.account)
@@ -1443,6 +1440,13 @@ class Registry:
         if commit is not None:
             commit.batch.put(Table.AGENT_VECTOR, key, pack(key, record))
             commit.then(log_failure)
+
+
+def _is_primary(agent: Agent, instance: Instance | None) -> bool:
+    """Whether the agent's last report can be of `instance`: it keeps only that of its primary."""
+    if instance is None or agent.roster is None:
+        return True
+    return (agent.roster.shown or agent.roster.primary) in (None, instance)
 
 
 def _with_schema_only(
