@@ -6,10 +6,7 @@ creates the mailbox resumes all that wait for it, or later requests would overta
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
-
-log = logging.getLogger("mq9.mailboxes")
 
 Resume = Callable[[], None]
 
@@ -39,9 +36,18 @@ class AwaitedMailboxes:
         return True
 
     def resume(self, address: bytes) -> None:
-        """Run everything that waits for a mailbox, which now exists."""
+        """Run everything that waits for a mailbox, which now exists.
+
+        A waiter's exception is raised after all have run. On a single server, the only waiter is
+        the current request, which then gets its error reply.
+        """
+        failures: list[Exception] = []
         for resume in self._waiting.pop(address, ()):
             try:
                 resume()
-            except Exception:  # It must reach neither the other waiters nor the mailbox's creator.
-                log.exception("a bug in work that waited for a mailbox")
+            except Exception as failure:  # noqa: BLE001  # It is raised below.
+                failures.append(failure)
+        if len(failures) > 1:
+            raise ExceptionGroup("several waiters for a mailbox have failed", failures)
+        if failures:
+            raise failures[0]

@@ -12,7 +12,7 @@ import pytest
 from broker_node.commands.all_brokers import Agents
 from broker_node.mailbox.awaited import AwaitedMailboxes
 from broker_node.registry.clients import MailboxOwner, OnMailboxOwner
-from mq9.errors import error
+from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.protocol.agent_names import address_of
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.mailbox.leaps import leap
@@ -317,11 +317,8 @@ def test_sends_behind_a_pipelined_create_keep_their_order(broker: InProcessBroke
 
 @pytest.mark.parametrize("order", [("send", "transfer"), ("transfer", "send")], ids="-".join)
 @pytest.mark.parametrize("answered_first", [0, 1])
-def test_sends_and_transfers_keep_their_order_while_their_mailbox_is_created(
-    broker: InProcessBroker,
-    monkeypatch: pytest.MonkeyPatch,
-    order: tuple[str, str],
-    answered_first: int,
+def test_sends_and_transfers_to_a_new_mailbox_keep_their_order(
+    broker: InProcessBroker, order: tuple[str, str], answered_first: int
 ) -> None:
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "jobs"})
@@ -329,8 +326,8 @@ def test_sends_and_transfers_keep_their_order_while_their_mailbox_is_created(
     [job] = client.command("MSG.FETCH.jobs", {**EARLIEST, "config": {"fence": True}})["messages"]
     sends = [{"to": "orders", "payload": "transfer"}]
     ack = {"group_name": "g", "msg_id": job["msg_id"], "fence": job["fence"], "sends": sends}
-    slow = SlowAgents()
-    monkeypatch.setattr(broker.broker.agents, "find_mailbox_owner", slow.find_mailbox_owner)
+    agents, slow = broker.broker.agents, SlowAgents()
+    broker.broker.agents = broker.broker.cluster.agents = cast("Agents", slow)
     for kind in order:
         if kind == "send":
             client.publish("MSG.SEND.orders", b"send")
@@ -339,35 +336,47 @@ def test_sends_and_transfers_keep_their_order_while_their_mailbox_is_created(
     slow.lookups.pop(answered_first)(MailboxOwner())
     client.publish("MSG.SEND.orders", b"later")
     slow.lookups.pop()(MailboxOwner())
+    broker.broker.agents = broker.broker.cluster.agents = agents
     stored = client.command("MSG.QUERY.orders", {"encoding": "text"})["messages"]
     assert [each["payload"] for each in stored] == [*order, "later"]
     assert not broker.broker.partition.awaited
 
 
-def test_waiter_that_raises_is_logged_and_drops_none_behind_it(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_waiters_that_raise_drop_none_behind_them() -> None:
     awaited, ran = AwaitedMailboxes(), []
     awaited.add(b"orders", lambda: ran.remove("absent"))
     awaited.add(b"orders", lambda: ran.append("first"))
     awaited.add(b"orders", lambda: ran[7])
     awaited.add(b"orders", lambda: ran.append("second"))
-    awaited.resume(b"orders")
+    with pytest.raises(ExceptionGroup) as raised:
+        awaited.resume(b"orders")
     assert ran == ["first", "second"]
-    assert [record.exc_info[0] for record in caplog.records] == [ValueError, IndexError]
+    assert [type(each) for each in raised.value.exceptions] == [ValueError, IndexError]
 
 
-def test_check_of_a_transfer_reports_a_target_that_cannot_be_read(
-    broker: InProcessBroker, monkeypatch: pytest.MonkeyPatch
+def test_transfer_check_reports_a_frozen_target(broker: InProcessBroker) -> None:
+    client, partition, results = broker.client(), broker.broker.partition, []
+    for name in ("jobs", "orders"):
+        client.command("MAILBOX.CREATE", {"name": name})
+    partition.mailboxes.freeze(partition.mailboxes.lookup(b"orders"))
+    partition.transfers.check(partition.mailboxes.lookup(b"jobs"), [b"orders"], results.append)
+    del partition.mailboxes.frozen[b"orders"]
+    assert [type(each) for each in results] == [NotLoaded]
+
+
+@pytest.mark.parametrize("target", [b"worker", b"nobody"])
+def test_transfer_check_ends_once_if_its_callback_raises(
+    broker: InProcessBroker, target: bytes
 ) -> None:
-    broker.client().command("MAILBOX.CREATE", {"name": "jobs"})
-    partition, failure, results = broker.broker.partition, error("UNAVAILABLE", reason="test"), []
-    source = partition.mailboxes.lookup(b"jobs")
+    """The caller gets the exception, as it does if the target exists."""
+    client, partition, results = broker.client(), broker.broker.partition, []
+    client.command("MAILBOX.CREATE", {"name": "jobs"})
+    register(broker, client, name="worker")
 
-    def unreadable(_mailboxes, _address):
-        raise failure
+    def done(failure: Mq9Error | None) -> None:
+        results.append(failure and failure.code)
+        raise error("UNAVAILABLE", reason="the store cannot be read")
 
-    with monkeypatch.context() as patch:
-        patch.setattr(type(partition.mailboxes), "lookup", unreadable)
-        partition.transfers.check(source, [b"orders"], results.append)
-    assert results == [failure]
+    with pytest.raises(Mq9Error, match="cannot be read"):
+        partition.transfers.check(partition.mailboxes.lookup(b"jobs"), [target], done)
+    assert results == [None if target == b"worker" else "MAILBOX_NOT_FOUND"]

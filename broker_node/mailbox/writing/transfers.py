@@ -501,6 +501,8 @@ class Transfers:
         try:
             self._owner.find_mailbox_owner(address.decode("utf-8", "replace"), on_owner)
         except Mq9Error as failure:
+            if not self._awaited.has(address, resume):
+                raise  # The check has ended, and its callback has raised this.
             give_up(failure)
 
     def _create_target(
