@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
+import click
 import pytest
 
+from mq9.cli.tasks.function_source import FunctionSource
 from mq9.cli.tasks.task_values import answer_value
 from tests.cli.background import read_until, running
 from tests.cli.conftest import TIMEOUT_S, Cli
@@ -125,6 +130,21 @@ def test_reload_finishes_tasks_and_survives_errors(cli: Cli) -> None:
         assert (status["result"], status["attempt"]) == ("old", 1)
         worker.terminate()
         assert worker.wait(TIMEOUT_S) == 0
+
+
+@pytest.mark.slow
+def test_reload_sees_a_change_right_after_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The time of a file can be a tick of the kernel's clock earlier than its change."""
+    monkeypatch.syspath_prepend(Path.cwd())  # restores the path that `load` changes
+    file = Path("unfinished.py").resolve()
+    file.write_text("WORD = ")
+    source = FunctionSource("unfinished.py:reply")
+    last_tick_s = time.time() - 0.01
+    with pytest.raises(click.ClickException, match="has failed"):
+        source.load()
+    file.write_text("WORD = 'new'")
+    os.utime(file, (last_tick_s, last_tick_s))
+    assert asyncio.run(asyncio.wait_for(source.wait_for_change(), TIMEOUT_S)) == str(file)
 
 
 @pytest.mark.slow

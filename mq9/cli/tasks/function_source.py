@@ -23,6 +23,8 @@ import click
 from mq9.cli.common import output
 
 POLL_S: Final = 0.3
+# The kernel takes file times from a clock that advances in ticks, and so lags behind `time.time()`.
+_MTIME_LAG_S: Final = 0.05
 _LIBRARY_FOLDERS: Final = tuple(
     sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")
 )
@@ -40,7 +42,7 @@ class FunctionSource:
         self.short_name = self._name.rpartition(".")[2]
         self._earlier_modules = set(sys.modules)
         self._failed_files: set[str] = set()  # A failed import leaves no module in `sys.modules`.
-        self._started_s = time.time()
+        self._started_s = time.time() - _MTIME_LAG_S
         self._first_mtimes_s: dict[str, float] = {}  # by file
 
     def load(self) -> Callable[..., Any]:
