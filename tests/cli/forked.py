@@ -46,9 +46,12 @@ def run(
         process = PROCESSES.Process(target=_run, args=(arguments, dict(env), folder))
         with _POLLING:
             process.start()
-        assert wait([process.sentinel], timeout_s), f"{arguments} runs for more than {timeout_s} s"
+        has_ended = wait([process.sentinel], timeout_s)
         with _POLLING:
+            if not has_ended:
+                process.kill()  # otherwise pytest waits for it at its exit
             process.join()
+        assert has_ended, f"{arguments} runs for more than {timeout_s} s"
         return process.exitcode, stdout.read_bytes(), stderr.read_bytes()
 
 
