@@ -168,7 +168,7 @@ class Balancer:
         is_follower = transfer.to in slot.isr and transfer.to != slot.primary
         if not (is_current and is_follower and view.is_serving(transfer.to)):
             return False
-        if not self._is_asking(slot.primary, now_s):
+        if not self._will_ask(view, slot.primary, now_s):
             return False
         shard = view.slots[shard_of(slot).start]
         self._planned[shard.slot] = _HandOver(
@@ -271,12 +271,12 @@ class Balancer:
                 # The transfer of an operator is imposed next, and the new leader has not failed.
                 if not planned.is_by_operator:
                     self._failed_until_s[number] = now_s + KEPT_S
-            elif not self._is_possible(planned, slot, now_s):
+            elif not self._is_possible(view, planned, slot, now_s):
                 del self._planned[number]
 
-    def _is_possible(self, planned: _HandOver, shard: meta.Slot, now_s: float) -> bool:
+    def _is_possible(self, view: View, planned: _HandOver, shard: meta.Slot, now_s: float) -> bool:
         if planned.is_by_operator:
-            return self._is_asking(shard.primary, now_s)
+            return self._will_ask(view, shard.primary, now_s)
         return self._can_hand_over(shard, now_s)
 
     def _can_hand_over(self, shard: meta.Slot, now_s: float) -> bool:
@@ -287,6 +287,12 @@ class Balancer:
         """Whether a broker has recently asked for its work, and so can be expected to do it."""
         member = self._members.get(name)
         return member is not None and now_s - member.asked_s < SILENT_S
+
+    def _will_ask(self, view: View, name: str, now_s: float) -> bool:
+        """Whether a broker asks for its work, or has not yet had the time to ask this leader."""
+        member = self._members.get(name)
+        is_new = member is None or now_s - member.since_s < SILENT_S
+        return self._is_asking(name, now_s) or (is_new and view.is_serving(name))
 
     def _update_members(self, view: View, now_s: float) -> None:
         """Count the restarts of each broker, and how long it has been in sync."""

@@ -196,6 +196,30 @@ def test_operator_gets_a_hand_over_of_a_busy_shard() -> None:
     assert not cluster.proposed
 
 
+def test_transfer_waits_for_the_first_request_of_a_new_broker() -> None:
+    """All brokers are new to a new meta leader. One that stays silent gets an imposed transfer."""
+    cluster = Cluster()
+    cluster.silent = {"a"}
+
+    def plan(slot: int) -> bool:
+        transfer = meta.TransferPrimary(slot=slot, epoch=1, ver=1, to="b")
+        return cluster.balancer.plan_transfer(cluster.view, transfer, cluster.now_s)
+
+    assert plan(0)
+    cluster.run(1)
+    assert plan(1)
+    assert [each.slot for each in cluster.ask("a")] == [0, 1]
+    cluster.run(SILENT_S)
+    assert not plan(2)
+
+
+def test_transfer_does_not_wait_for_a_missing_leader() -> None:
+    cluster = Cluster()
+    cluster.view.slots[0].primary = ""
+    transfer = meta.TransferPrimary(slot=0, epoch=1, ver=1, to="b")
+    assert not cluster.balancer.plan_transfer(cluster.view, transfer, cluster.now_s)
+
+
 def test_declined_transfer_comes_first_and_leaves_no_mark() -> None:
     cluster = Cluster()
     cluster.run(QUIET_S + 1, helps=False)
