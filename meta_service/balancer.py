@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -93,6 +93,8 @@ class Balancer:
     cuts: Cuts = field(default_factory=Cuts)
     rebuilds: ReplicaRebuilds = field(default_factory=ReplicaRebuilds)
     _members: dict[str, _Member] = field(default_factory=dict)
+    # The brokers that are about to ask for their work, and until when this is assumed.
+    _expected_until_s: dict[str, float] = field(default_factory=dict)
     _planned: dict[int, _HandOver] = field(default_factory=dict)  # by the shard's first slot
     # The shards that were not handed over in time, and until when they are left alone.
     _failed_until_s: dict[int, float] = field(default_factory=dict)
@@ -108,6 +110,8 @@ class Balancer:
         """Record what a broker reports, and return its hand-overs, splits and merges."""
         member = self._members.get(request.node)
         if member is None or member.incarnation != request.incarnation:
+            # The first request of a new broker can come before the update that adds it.
+            self.expect([request.node], now_s)
             return meta.HandOverReply()
         self.jobs.on_report(request.node, list(request.jobs), now_s)
         kept = frozenset(request.kept)
@@ -135,6 +139,13 @@ class Balancer:
                 is_required=planned.is_required,
             )
         return reply
+
+    def expect(self, names: Iterable[str], now_s: float) -> None:
+        """Let the transfers of an operator wait for these brokers, which will ask soon."""
+        self._expected_until_s = {
+            name: until_s for name, until_s in self._expected_until_s.items() if now_s < until_s
+        }
+        self._expected_until_s.update(dict.fromkeys(names, now_s + SILENT_S))
 
     def on_heartbeat(self, request: meta.HeartbeatRequest, now_s: float) -> bool:
         """Let a heartbeat stand for an empty request with an empty reply. Return whether it does.
@@ -168,7 +179,7 @@ class Balancer:
         is_follower = transfer.to in slot.isr and transfer.to != slot.primary
         if not (is_current and is_follower and view.is_serving(transfer.to)):
             return False
-        if not self._will_ask(view, slot.primary, now_s):
+        if not self._will_ask(slot.primary, now_s):
             return False
         shard = view.slots[shard_of(slot).start]
         self._planned[shard.slot] = _HandOver(
@@ -271,12 +282,12 @@ class Balancer:
                 # The transfer of an operator is imposed next, and the new leader has not failed.
                 if not planned.is_by_operator:
                     self._failed_until_s[number] = now_s + KEPT_S
-            elif not self._is_possible(view, planned, slot, now_s):
+            elif not self._is_possible(planned, slot, now_s):
                 del self._planned[number]
 
-    def _is_possible(self, view: View, planned: _HandOver, shard: meta.Slot, now_s: float) -> bool:
+    def _is_possible(self, planned: _HandOver, shard: meta.Slot, now_s: float) -> bool:
         if planned.is_by_operator:
-            return self._will_ask(view, shard.primary, now_s)
+            return self._will_ask(shard.primary, now_s)
         return self._can_hand_over(shard, now_s)
 
     def _can_hand_over(self, shard: meta.Slot, now_s: float) -> bool:
@@ -288,11 +299,10 @@ class Balancer:
         member = self._members.get(name)
         return member is not None and now_s - member.asked_s < SILENT_S
 
-    def _will_ask(self, view: View, name: str, now_s: float) -> bool:
-        """Whether a broker asks for its work, or has not yet had the time to ask this leader."""
-        member = self._members.get(name)
-        is_new = member is None or now_s - member.since_s < SILENT_S
-        return self._is_asking(name, now_s) or (is_new and view.is_serving(name))
+    def _will_ask(self, name: str, now_s: float) -> bool:
+        """Whether a broker asks for its work, or is about to begin."""
+        is_expected = now_s < self._expected_until_s.get(name, now_s)
+        return is_expected or self._is_asking(name, now_s)
 
     def _update_members(self, view: View, now_s: float) -> None:
         """Count the restarts of each broker, and how long it has been in sync."""

@@ -196,28 +196,29 @@ def test_operator_gets_a_hand_over_of_a_busy_shard() -> None:
     assert not cluster.proposed
 
 
-def test_transfer_waits_for_the_first_request_of_a_new_broker() -> None:
-    """All brokers are new to a new meta leader. One that stays silent gets an imposed transfer."""
+def plan_transfer(cluster: Cluster, slot: int) -> bool:
+    transfer = meta.TransferPrimary(slot=slot, epoch=1, ver=1, to="b")
+    return cluster.balancer.plan_transfer(cluster.view, transfer, cluster.now_s)
+
+
+def test_transfer_waits_for_a_broker_that_has_asked_too_early() -> None:
     cluster = Cluster()
     cluster.silent = {"a"}
-
-    def plan(slot: int) -> bool:
-        transfer = meta.TransferPrimary(slot=slot, epoch=1, ver=1, to="b")
-        return cluster.balancer.plan_transfer(cluster.view, transfer, cluster.now_s)
-
-    assert plan(0)
+    assert not plan_transfer(cluster, 0)
+    assert cluster.ask("a") == []
+    assert plan_transfer(cluster, 0)
     cluster.run(1)
-    assert plan(1)
-    assert [each.slot for each in cluster.ask("a")] == [0, 1]
-    cluster.run(SILENT_S)
-    assert not plan(2)
+    assert [each.slot for each in cluster.ask("a")] == [0]
 
 
-def test_transfer_does_not_wait_for_a_missing_leader() -> None:
+def test_transfer_waits_for_an_expected_broker_only_for_a_time() -> None:
     cluster = Cluster()
-    cluster.view.slots[0].primary = ""
-    transfer = meta.TransferPrimary(slot=0, epoch=1, ver=1, to="b")
-    assert not cluster.balancer.plan_transfer(cluster.view, transfer, cluster.now_s)
+    cluster.silent = {"a"}
+    cluster.balancer.expect(cluster.view.brokers, cluster.now_s)
+    assert plan_transfer(cluster, 0)
+    cluster.run(SILENT_S + 1)
+    assert not plan_transfer(cluster, 1)
+    assert cluster.ask("a") == []
 
 
 def test_declined_transfer_comes_first_and_leaves_no_mark() -> None:
