@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import gc
+import subprocess
 import sys
 import weakref
 
 import pytest
 
 from mq9.common.config import limits
-from mq9.common.process.garbage import Collector, Size, measure_size, measure_slowdown
+from mq9.common.process.garbage import Collector, Size, measure_slowdown
 from mq9.testing.clock import ManualClock
 
 pytestmark = pytest.mark.slow  # a full collection examines all objects of pytest
@@ -158,13 +159,24 @@ def test_steady_leak_of_old_cycles_stays_bounded(process, live_s, bound):
     assert bound <= max(sizes) <= bound + 0.02 * (2 * limits.GC_GROWTH_PERIOD_S / 60 + 1)
 
 
+PRINT_GROWTH = """
+from mq9.common.process.garbage import measure_size
+
+before = measure_size()
+small, large = [[] for _ in range(100_000)], b"x" * 64_000_000
+after = measure_size()
+print((after.blocks - before.blocks) / len(small))
+print((after.private_bytes - before.private_bytes) / len(large))
+"""
+
+
 def test_size_follows_small_and_large_objects():
-    before = measure_size()
-    small, large = [[] for _ in range(100_000)], b"x" * 64_000_000
-    after = measure_size()
-    assert after.blocks - before.blocks > len(small) / 2
+    """In a new process, because that of pytest can reuse the memory that earlier tests have freed."""
+    output = subprocess.check_output([sys.executable, "-c", PRINT_GROWTH], timeout=60)
+    small_share, large_share = map(float, output.split())
+    assert small_share > 0.5
     if sys.platform == "linux":
-        assert after.private_bytes - before.private_bytes > len(large) / 2
+        assert large_share > 0.5
 
 
 def test_thread_gets_at_most_one_processor():
