@@ -50,9 +50,10 @@ def test_end_of_the_block_waits_for_a_slow_function(
             task, working = await caller.submit(box, "job"), asyncio.create_task(work(box))
             await is_leaving.wait()
             loop.now_s += work_s
-            for _ in range(3):  # a deadline that has passed cancels the function meanwhile
-                await task.status()
-            finished.set()
+            if state == "completed":  # otherwise only the deadline can end the function
+                for _ in range(3):  # a deadline that is too early cancels the function meanwhile
+                    await task.status()
+                finished.set()
             await working
             return (await task.status()).state
 
