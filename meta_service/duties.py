@@ -224,6 +224,7 @@ class LeaderDuties:
         # A new balancer means a new term: another node may have led meanwhile, with its own plan.
         if self._planner.balancer is not self._sessions.balancer:
             self._planner = Planner(self._sessions.balancer)
+            # The brokers need time to find this leader, and to ask it for their plans.
             self._planner.balancer.expect(self._cache.view.brokers, self._clock.monotonic_s())
         view, rev = self._cache.view, self._cache.changed_rev
         self._planner.check_links(view)

@@ -45,7 +45,7 @@ class AwaitedMailboxes:
         for resume in self._waiting.pop(address, ()):
             try:
                 resume()
-            except Exception as failure:  # noqa: BLE001  # It is raised below.
+            except Exception as failure:  # noqa: BLE001  # The waiters behind it must still run.
                 failures.append(failure)
         if len(failures) > 1:
             raise ExceptionGroup("several waiters for a mailbox have failed", failures)

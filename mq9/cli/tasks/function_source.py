@@ -42,7 +42,7 @@ class FunctionSource:
         self.short_name = self._name.rpartition(".")[2]
         self._earlier_modules = set(sys.modules)
         self._failed_files: set[str] = set()  # A failed import leaves no module in `sys.modules`.
-        self._started_s = time.time() - _MTIME_LAG_S
+        self._started_s = time.time()
         self._first_mtimes_s: dict[str, float] = {}  # by file
 
     def load(self) -> Callable[..., Any]:
@@ -129,7 +129,7 @@ class FunctionSource:
         mtime_s = Path(file).stat().st_mtime
         first_mtime_s = self._first_mtimes_s.setdefault(file, mtime_s)
         # The file may have changed before its first poll. A time in the future shows no change.
-        is_written_since_start = self._started_s < mtime_s <= time.time()
+        is_written_since_start = self._started_s - _MTIME_LAG_S < mtime_s <= time.time()
         return mtime_s != first_mtime_s or is_written_since_start
 
 

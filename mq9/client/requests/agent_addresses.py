@@ -217,6 +217,7 @@ async def address_with_key(client: CommandClient, text: object) -> str:
     if text in client.own_mailboxes:
         address = client.own_mailboxes[text]
     else:
+        # An agent's name can resemble an address, as `.net` does, and still have another one.
         is_address = looks_like_address(text) and address_of(text) == text
         address = text if is_address else await _look_up(client, text)
     if address:
