@@ -44,7 +44,8 @@ def test_table_has_each_release_of_the_changelog():
 @pytest.mark.parametrize("release", RELEASES[1:], ids=lambda release: release.name)
 def test_commit_has_the_feature_level_of_its_row(release):
     skip_without(release)
-    source = git("show", f"{release.commit}:mq9/features.py").decode()
+    folder = "mq9/common/config" if release.feature_level >= 11 else "mq9"
+    source = git("show", f"{release.commit}:{folder}/features.py").decode()
     assert f"\nFEATURE_LEVEL: Final = {release.feature_level} " in source
 
 
