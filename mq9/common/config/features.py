@@ -204,13 +204,15 @@ begins.
       rights for an exclusion at another one. Brokers of level 10 know neither.
     QUESTION_SCHEMAS: a question stores the JSON Schema of its answer, which brokers of level 10
       would drop.
+12. ANSWER_RECORDS: a task records who has answered, and a question names who may. Brokers of level
+      11 would drop both, and accept the answer of anybody.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-FEATURE_LEVEL: Final = 11  # of this release
+FEATURE_LEVEL: Final = 12  # of this release
 OWNER_TOKENS: Final = 2
 ACCESS_DOCUMENT: Final = 2
 ACCOUNTS: Final = 2
@@ -323,3 +325,4 @@ KAFKA_MEMBERS: Final = 11
 PATTERN_PAGES: Final = 11
 MEMORY_SIZES: Final = 11
 DECLARATIONS: Final = 11
+ANSWER_RECORDS: Final = 12
