@@ -196,6 +196,15 @@ class TaskScreening:
             return True
         return not self.check.find_in_value(schema, "the schema", self._reading)
 
+    def permits_refusal(self, refusal: str) -> bool:
+        """Return whether a question may say why the previous answer was refused.
+
+        Clients write this text and can quote the answer, so it must not fail or tag the task.
+        """
+        if self.check is None or not refusal:
+            return True
+        return not self.check.find_in_text(refusal.encode(), "the refusal", self._reading)
+
     def guard_session(self, task_id: bytes, update: TaskUpdate) -> None:
         """Set `session_tags`, if the task has a guarded session. Raises NotLoaded for the wait."""
         self._reading.require()

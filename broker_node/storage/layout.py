@@ -140,6 +140,7 @@ class TaskRow(IntEnum):
     TRACEBACK = 6
     NODE = 7
     HELD_INPUT = 8
+    ANSWER = 9
 
 
 class TaskGroupRow(IntEnum):

@@ -181,6 +181,7 @@ class TaskGetRequest(msgspec.Struct):
     details: bool | None = None
     queue: bool | None = None
     expiry: bool | None = None
+    answers: bool | None = None  # the reply has `answers`, even if it is empty
     # from the previous reply, or empty; the reply then has the open questions
     questions_mark: str | None = None
 
@@ -194,6 +195,8 @@ class AskRequest(msgspec.Struct):
     default: Any = UNSET
     sealed: dict[str, str] | None = None
     schema: Any = None
+    approvers: list[str] | None = None
+    refusal: str | None = None
 
 
 class StepItem(msgspec.Struct, gc=False):

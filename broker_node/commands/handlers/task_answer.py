@@ -19,13 +19,15 @@ from broker_node.commands.request import Request
 from broker_node.commands.task_names import task_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.answers import Answer
+from broker_node.mailbox.tasks.approvals import CLAIM_HEADER, CLAIM_RULE, is_claim
 from broker_node.mailbox.tasks.task_store import OWN_NODE, Task
 from broker_node.mailbox.tasks.tree import latest_node, node_name, open_questions, own_node
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
-from mq9.common.config.features import SUBTASKS
+from mq9.common.config.features import ANSWER_RECORDS, SUBTASKS
 from mq9.common.files.exact_json import verbatim
 from mq9.errors import Mq9Error, error
 from mq9.protocol.address import new_secret
+from mq9.protocol.headers import with_lines
 from mq9.protocol.requests import decode
 
 # The id of a question is `{node}.{generation}`. The node is empty for the task itself.
@@ -43,11 +45,12 @@ _NO_DIGITS: Final = bytes.maketrans(b"0123456789", b"ghijklmnop")
 _NO_GENERATION: Final = 0  # No task has this generation.
 
 
-class TaskAnswerRequest(msgspec.Struct):
+class TaskAnswerRequest(msgspec.Struct, omit_defaults=True):
     """The body of TASK.ANSWER. Without `id`, it answers the oldest open question."""
 
     answer: Any
     id: str | None = None
+    on_behalf_of: str | None = None
 
 
 _decoder: Final = msgspec.json.Decoder(TaskAnswerRequest, float_hook=verbatim)
@@ -88,6 +91,7 @@ def handle(request: Request) -> None:
     )
     form, payload = _as_message(msgspec.json.encode(body.answer), named_node)
     header = _HEADER % (task_id, if_generation, form, answer_id.translate(_NO_DIGITS))
+    header = with_lines(header, _claim_line(request, body.on_behalf_of))
     # The answer must pass the content policies of both mailboxes, which can be the same one.
     for recipient in dict.fromkeys((mailbox.address, address)):
         offer = Offer(
@@ -103,8 +107,10 @@ def handle(request: Request) -> None:
         header = admit(partition.mailboxes, offer).header
     if partition.transfers.is_remote(address):
         question_id = f"{node_name(node_id)}.{if_generation}"
-        payload = msgspec.json.encode(TaskAnswerRequest(body.answer, question_id))
-    answer = Answer(address, task_id, header, payload, node_id != OWN_NODE)
+        payload = msgspec.json.encode(
+            TaskAnswerRequest(body.answer, question_id, body.on_behalf_of)
+        )
+    answer = Answer(address, task_id, header, payload, node_id != OWN_NODE, request.author)
     done = partial(_on_answered, request, task, answer)
 
     def send() -> None:
@@ -119,6 +125,16 @@ def handle(request: Request) -> None:
         partition.run_after_commit(mailbox, send, request.fail)
     else:
         send()
+
+
+def _claim_line(request: Request, claim: str | None) -> bytes:
+    """Return the header line with which a SEND would make this claim, or empty."""
+    if not claim:
+        return b""
+    request.partition.check_level(ANSWER_RECORDS, "answers with on_behalf_of")
+    if not is_claim(claim):
+        raise error("INVALID_REQUEST", reason=f"on_behalf_of may have {CLAIM_RULE}")
+    return f"{CLAIM_HEADER}: {claim}\r\n".encode()
 
 
 def _as_message(answer: bytes, node: int) -> tuple[bytes, bytes]:

@@ -23,6 +23,7 @@ from broker_node.mailbox.reports.crowding import has_backlog, has_successor, is_
 from broker_node.mailbox.reports.open_questions import oldest_questions, questions_mark
 from broker_node.mailbox.reports.unread_signals import unread_signals
 from broker_node.mailbox.reports.waiting import WaitExplainer
+from broker_node.mailbox.tasks.answer_log import read_answers
 from broker_node.mailbox.tasks.attempt_log import attempts_of
 from broker_node.mailbox.tasks.events import event_fields
 from broker_node.mailbox.tasks.inputs import kept_input
@@ -39,6 +40,7 @@ from broker_node.mailbox.tasks.tree import open_questions
 from broker_node.partitions.partition import Partition
 from broker_node.storage.layout import TaskRow
 from mq9.common.base.clock import Clock, shown_ms
+from mq9.common.config.features import ANSWER_RECORDS
 from mq9.common.config.limits import (
     FETCH_BYTES_MAX,
     FETCH_WAIT_MS_MAX,
@@ -111,9 +113,8 @@ def _on_news(
         return
 
     # Shortcut: a caller that waits only for a small result gets it at once, without a scan.
-    wants_more = (
-        body.fence or body.why or body.details or body.queue or body.questions_mark is not None
-    )
+    is_inspection = body.why or body.details or body.answers
+    wants_more = is_inspection or body.fence or body.queue or body.questions_mark is not None
     if body.limit == 0 and not wants_more:
         try:
             record = _durable_record(request, mailbox, task)
@@ -168,7 +169,8 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
         if message_bytes_left <= 0:
             break  # The client gets the rest with `after`.
     nodes_read = record.family.descendants if body.queue and record.family is not None else 0
-    yield len(found) + nodes_read + len(fields.get("questions", ()))
+    rows_read = len(fields.get("questions", ())) + len(fields.get("answers", ()))
+    yield len(found) + nodes_read + rows_read
 
     wants_signals = body.details or (body.why and record.has_ended)
     if wants_signals and record.log is not None and record.log.signals:
@@ -190,7 +192,7 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
     # The task can be evicted while this scan waits. Then this raises an error, so that the task
     # does not seem to have no result.
     store.get_durable(mailbox, task)
-    is_inspection = body.why or body.details
+    is_inspection = body.why or body.details or body.answers
     _respond(request, mailbox, task, fields, is_read=not is_inspection)
 
 
@@ -203,6 +205,10 @@ def _state_fields(
         fields |= _why(request, mailbox, Task(task, record))
     if body.details:
         fields |= _details(request, mailbox, Task(task, record))
+    # Clients learn from this field whether the cluster enforces approvers.
+    is_probe = body.answers and request.partition.feature_level >= ANSWER_RECORDS
+    if is_probe or (record.answers and (body.why or body.details)):
+        fields["answers"] = [each.fields() for each in read_answers(mailbox, task)]
     if body.expiry:
         fields["expires_ms"] = _expires_ms(mailbox, record, request.partition.clock)
     if body.queue and request.is_receiver(mailbox):

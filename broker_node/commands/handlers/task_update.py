@@ -36,6 +36,7 @@ from broker_node.mailbox.tasks.wait_terms import Pause, check_name, parse_wait
 from broker_node.storage.object_rows import ObjectLink
 from mq9.common.base.clock import shown_ms
 from mq9.common.config.features import (
+    ANSWER_RECORDS,
     JOURNALS,
     QUESTION_SCHEMAS,
     REPAIRS,
@@ -65,6 +66,7 @@ from mq9.protocol.requests import (
 from mq9.protocol.task_states import ASKING, ENDED, WORKER_STATES, TaskState
 
 _STATES: Final = {state.value: state for state in TaskState}
+_WITHHELD_REFUSAL: Final = "the answer does not fit; the content policy withholds the reason"
 
 
 def handle(request: Request) -> None:
@@ -166,6 +168,10 @@ def _add_question(request: Request, body: TaskUpdateRequest, update: TaskUpdate)
         body.ask.sealed = None
     if partition.feature_level < QUESTION_SCHEMAS:
         body.ask.schema = None
+    if body.ask.approvers is not None:
+        partition.check_level(ANSWER_RECORDS, "questions with approvers")
+    if partition.feature_level < ANSWER_RECORDS:
+        body.ask.refusal = None
     update.ask = parse_ask(body.ask, partition.clock.wall_ms())
 
 
@@ -244,6 +250,8 @@ def _screen(screening: TaskScreening, update: TaskUpdate) -> None:
     screening.add_value("question", update.ask.content if update.ask is not None else b"")
     if update.ask is not None and not screening.permits_schema(update.ask.schema):
         update.ask = replace(update.ask, schema=b"")
+    if update.ask is not None and not screening.permits_refusal(update.ask.refusal):
+        update.ask = replace(update.ask, refusal=_WITHHELD_REFUSAL)
     screening.add_value("event", update.event)
     if link is None:
         screening.add_value("snapshot", update.snapshot)

@@ -18,6 +18,7 @@ from broker_node.mailbox.writing.admission import Offer, Origin, admit
 from broker_node.mailbox.writing.sends import AtomicSends
 from broker_node.mailbox.writing.transfers import ReplyDone, Transfers
 from broker_node.storage.layout import slot_of
+from mq9.access.principal import Author
 from mq9.errors import error
 from mq9.protocol.headers import is_sealed
 
@@ -42,6 +43,7 @@ class Answer(msgspec.Struct, array_like=True, frozen=True):
     payload: bytes  # For a task in another cluster, this is the body of a TASK.ANSWER.
     # Such an answer needs the grant of the worker that has submitted the task.
     is_for_descendant: bool
+    sender: Author | None = None  # The client that answers.
 
 
 class Answers:
@@ -91,4 +93,4 @@ class Answers:
             _CHECKED, mailbox, answer.address, answer.header, b"", answer.payload, author=author
         )
         message = admit(self._mailboxes, offer)
-        self._sends.send(mailbox, message, lambda failure, _: done(failure))
+        self._sends.answer(mailbox, message, answer.sender, lambda failure, _: done(failure))

@@ -83,8 +83,8 @@ class SessionCopies:
         is_withheld = tags is None and self._access.guarded_line(opening.session) is not None
         if is_withheld:
             event = replace(event, reason="", event=b"", ask=None)
-        elif event.ask is not None:  # No guard has read the schema, and no later turn needs it.
-            event = replace(event, ask=replace(event.ask, schema=b""))
+        elif event.ask is not None:  # No guard has read these fields, and no later turn needs them.
+            event = replace(event, ask=replace(event.ask, schema=b"", approvers=(), refusal=""))
         options = SendOptions(tags=b",".join((_EVENT_TAG, *(tags or ()))))
         header = b"NATS/1.0\r\nmq9-to: %b\r\n\r\n" % mailbox.address
         session_tenant = self._access.tenant_at(opening.session.decode())

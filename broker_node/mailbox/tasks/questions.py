@@ -6,6 +6,13 @@ from typing import Final
 
 import msgspec
 
+from broker_node.mailbox.tasks.approvals import (
+    APPROVERS_MAX,
+    REFUSAL_BYTES_MAX,
+    is_approver,
+    is_approver_name,
+)
+from mq9.access.principal import Author
 from mq9.common.base.clock import Clock, shown_ms
 from mq9.common.config.limits import (
     QUESTION_CHOICES_MAX,
@@ -47,6 +54,8 @@ class Ask(msgspec.Struct, array_like=True, frozen=True):
     default: bytes = b""  # JSON; if it is empty, the task fails at the deadline.
     sealed: bytes = b""  # JSON: the question of a subtask, sealed for the caller of its tree.
     schema: bytes = b""  # JSON: the JSON Schema of the answer, perhaps sealed. It only describes.
+    approvers: tuple[str, ...] = ()  # Only these users and groups may answer; empty means anybody.
+    refusal: str = ""  # Why the worker has refused the previous answer.
 
     def fields(self, clock: Clock) -> dict[str, object]:
         """Return the form as clients get it, without empty fields."""
@@ -57,6 +66,8 @@ class Ask(msgspec.Struct, array_like=True, frozen=True):
             "default": msgspec.Raw(self.default),
             "sealed": msgspec.Raw(self.sealed),
             "schema": msgspec.Raw(self.schema),
+            "approvers": self.approvers,
+            "refusal": self.refusal,
         }
         return {name: value for name, value in fields.items() if value}
 
@@ -66,8 +77,11 @@ class Ask(msgspec.Struct, array_like=True, frozen=True):
         values = b",".join(filter(None, (*self.choices, self.default)))
         return b"" if values in (b"", b"null") else b"[%b]" % values
 
-    def check(self, header: bytes, payload: bytes) -> None:
-        """Raise INVALID_REQUEST unless this message is a permitted answer."""
+    def check(self, sender: Author | None, header: bytes, payload: bytes) -> None:
+        """Raise FORBIDDEN or INVALID_REQUEST unless this message is a permitted answer."""
+        if self.approvers and not is_approver(sender, self.approvers):
+            names = short_reason(", ".join(self.approvers))
+            raise error("FORBIDDEN", reason=f"only these may answer the question: {names}")
         if not (self.choices or self.type):
             return
         answer = _json_of(header, payload)
@@ -109,6 +123,8 @@ def parse_ask(body: AskRequest, now_ms: int) -> Ask:
         default=b"" if body.default is msgspec.UNSET else msgspec.json.encode(body.default),
         sealed=msgspec.json.encode(body.sealed) if body.sealed else b"",
         schema=_stored_schema(body.schema),
+        approvers=tuple(body.approvers or ()),
+        refusal=short_reason(body.refusal or "", REFUSAL_BYTES_MAX),
     )
     if problem := _problem_of(body, ask):
         raise error("INVALID_REQUEST", reason=f"in ask, {problem}")
@@ -125,6 +141,10 @@ def _problem_of(body: AskRequest, ask: Ask) -> str:
     """Return the first rule that a request breaks, or an empty text."""
     if body.choices is not None and not 0 < len(body.choices) <= QUESTION_CHOICES_MAX:
         return f"choices needs 1 to {QUESTION_CHOICES_MAX} values"
+    if body.approvers is not None and not 0 < len(body.approvers) <= APPROVERS_MAX:
+        return f"approvers needs 1 to {APPROVERS_MAX} names"
+    if not all(map(is_approver_name, ask.approvers)):
+        return "each of approvers must be the name of a user, or group:NAME"
     if ask.type:
         if ask.type not in _TYPES:
             return f"type must be one of {', '.join(_TYPES)}"

@@ -10,6 +10,7 @@
                 mailbox, task, HELD_INPUT     the input, until its review (reviews.py)
                 mailbox, task, TRACEBACK, n   the traceback of an attempt (attempt_log.py)
                 mailbox, task, NODE, n        the state of a descendant (tree.py)
+                mailbox, task, ANSWER, n      who has given an answer (answer_log.py)
     STEP        see step_log.py               steps and signals
     TASK_ORDER  mailbox, latest event, task   the state
     EXPIRY      time, mailbox, task           when the broker must next act on the task
@@ -41,6 +42,7 @@ from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, TaskOpening
 from broker_node.mailbox.reading.continued import delete_continued, put_continued
 from broker_node.mailbox.reading.delivery import Lease
+from broker_node.mailbox.tasks.approvals import TASK_ANSWERS_MAX, AnswerRecord
 from broker_node.mailbox.tasks.ledger import Entry, Rank, evicted, missing_task
 from broker_node.mailbox.tasks.packs import is_pack, unpack
 from broker_node.mailbox.tasks.questions import Ask, KeyedQuestion
@@ -237,6 +239,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     - `wait` and `pause` belong to the state in which they began: another state clears both.
     - `messages` is a queue, and a consumer group gets only its first entry. So at most one worker
       has the task, and it gets the messages in order.
+      Only the answer of an approver goes before earlier messages.
     - `continued` has a row (continued.py). The next event other than `submitted` deletes both.
     - `attempts` ends with the attempt whose number is `attempt`, unless it is empty.
     - An ended task becomes open again only through `begin_rerun`.
@@ -327,6 +330,11 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     is_agent_gone: bool = False  # This agent has been absent for so long that the task may move.
     followed: MemberState | None = None  # For a reference in a task group: see references.py.
     quarantine: bytes = b""  # The mailbox in which the input waits for a review.
+    answers: int = 0  # The number of the latest ANSWER row.
+    # By their ids, the records for queued messages that have come without an open question. Such a
+    # message answers the next question, unless that has approvers.
+    early_messages: dict[int, AnswerRecord] | None = None
+    early_answer_id: int = 0  # The latest of these messages that has become an answer.
 
     # --- Transitions: events ----------------------------------------------------------------------
 
@@ -421,12 +429,36 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
         If the task asks, any message is the answer. While other branches of the task run, only a
         message whose `if_generation` names the keyed question is.
         """
-        self.messages = [*self.messages, (tier, msg_id)]
+        position = len(self.messages)
+        if self.needs_approver and self.is_answer(if_generation):
+            position = 0 if self.state in ASKING else 1  # A task that runs keeps its message.
+        self.messages = [*self.messages[:position], (tier, msg_id), *self.messages[position:]]
         question = self.keyed_question
         if self.state in ASKING:
             self.keyed_question = None
         elif question is not None and question.is_open_for(if_generation):
             question.answer_id = msg_id
+
+    def count_answer(self) -> int:
+        """Return the number for the next ANSWER row."""
+        self.answers += 1
+        return self.answers
+
+    def note_early_message(self, msg_id: int, sender: AnswerRecord) -> None:
+        """Remember the sender of a message that may answer a later question."""
+        queued = {each for _, each in self.messages}
+        earlier = {key: each for key, each in (self.early_messages or {}).items() if key in queued}
+        self.early_messages = earlier | {msg_id: sender}
+
+    def take_early_answer(self) -> AnswerRecord | None:
+        """Return the record of the queued message that answers the new question, but only once."""
+        if self.state not in ASKING or self.needs_approver or not self.messages:
+            return None
+        _, msg_id = self.messages[0]
+        if msg_id == self.early_answer_id or msg_id not in (self.early_messages or {}):
+            return None
+        self.early_answer_id = msg_id
+        return self.early_answer(msg_id)
 
     def discard_message(self, msg_id: int) -> None:
         """Remove a message that no worker may get from the queue."""
@@ -439,6 +471,8 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
             self.input = messages[0]
         self.messages = messages[1:]
         self.processed += 1
+        if self.early_messages and not self.messages:
+            self.early_messages = None
 
     def outlive_first_message(self, place: tuple[int, int], options: TaskOptions) -> None:
         """Remember the first message and its options, which later messages inherit."""
@@ -779,6 +813,26 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
             return 0
         return question.first
 
+    def is_answer(self, if_generation: int) -> bool:
+        """Whether a message with this mq9-if-generation would answer an open question now."""
+        if self.state in ASKING:
+            return self.needs_approver or not self.messages
+        return self.keyed_question is not None and self.keyed_question.is_open_for(if_generation)
+
+    def early_answer(self, msg_id: int) -> AnswerRecord | None:
+        """Return the record of this message, if it answers a question that it has preceded."""
+        if self.early_messages is None or msg_id != self.early_answer_id:
+            return None
+        return self.early_messages.get(msg_id)
+
+    @property
+    def needs_approver(self) -> bool:
+        """Whether the task has an open question that names who may answer it."""
+        ask = self.ask
+        if ask is None and self.keyed_question is not None and self.question_id:
+            ask = self.keyed_question.ask
+        return ask is not None and bool(ask.approvers)
+
     @property
     def needs_snapshot(self) -> bool:
         """Whether a retry or a clean-up starts from the snapshot, as earlier steps are freed."""
@@ -872,6 +926,8 @@ class Task(msgspec.Struct, eq=False, gc=False):
             return 0
         if record.wait is not None and record.is_waiting:
             return 0  # The messages of a suspended task wait behind its future continuation.
+        if record.ask is not None and record.ask.approvers:
+            return 0  # They wait behind the future answer, as their senders need not be approvers.
         return record.messages[0][1]
 
 
@@ -1449,7 +1505,8 @@ class TaskStore:
         self._recent.pop((mailbox.id, task.id), None)
         record, batch = task.record, mailbox.backend.commit.batch
         start, stop = task_range(mailbox.id, task.id)
-        keys = mailbox.backend.store.keys(_TASK, start, stop, 2 * TASK_EVENTS_MAX + SUBTASKS_MAX)
+        rows_max = 2 * TASK_EVENTS_MAX + SUBTASKS_MAX + TASK_ANSWERS_MAX
+        keys = mailbox.backend.store.keys(_TASK, start, stop, rows_max)
         if task.staged:  # A descendant has just reported, and its row is not in the store yet.
             staged_keys = [
                 key for table, key in mailbox.staged.rows if table is _TASK and start <= key < stop

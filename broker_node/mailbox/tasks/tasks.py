@@ -35,6 +35,8 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
+from msgspec.structs import replace
+
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.mailbox.model import (
     UNTIL_ACKED,
@@ -56,6 +58,8 @@ from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.routing.pins import Pins
 from broker_node.mailbox.routing.survey import Scout
+from broker_node.mailbox.tasks.answer_log import put_answer
+from broker_node.mailbox.tasks.approvals import AnswerRecord, claim_in, record_of
 from broker_node.mailbox.tasks.attempt_log import put_traceback
 from broker_node.mailbox.tasks.backfill import LabelBackfill
 from broker_node.mailbox.tasks.cleanups import Cleanups
@@ -127,7 +131,9 @@ from broker_node.mailbox.writing.admission import BROKER, NewMessage, Offer, adm
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter
 from broker_node.storage.object_rows import ObjectLink, ObjectRow
-from mq9.common.config.features import STEPS, SUBTASKS, TASK_LABELS
+from mq9.access.principal import Author
+from mq9.common.base.clock import shown_ms
+from mq9.common.config.features import ANSWER_RECORDS, STEPS, SUBTASKS, TASK_LABELS
 from mq9.common.config.limits import RECLAIM_PER_TICK, TASK_MESSAGES_MAX
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.protocol.headers import is_sealed, task_in, with_lines, with_task, without_task
@@ -313,8 +319,13 @@ class Tasks:
 
     # --- Messages of callers ----------------------------------------------------------------------
 
-    def check_message(self, mailbox: Mailbox, task_id: bytes, message: NewMessage) -> Task:
-        """Return the task to which a caller sends a further message, or raise why it may not."""
+    def check_message(
+        self, mailbox: Mailbox, task_id: bytes, message: NewMessage, sender: Author | None
+    ) -> Task:
+        """Return the task to which a client sends a further message, or raise why it may not.
+
+        Every answer of a client passes here, on whichever way it has come.
+        """
         task = self.get_open(mailbox, task_id)
         record, if_generation = task.record, message.options.if_generation
 
@@ -323,10 +334,10 @@ class Tasks:
         if (
             question is not None
             and question.is_open_for(if_generation)
-            and len(record.messages) <= 1
+            and (len(record.messages) <= 1 or record.needs_approver)
         ):
             if question.ask is not None:
-                question.ask.check(message.header, message.payload)
+                question.ask.check(sender, message.header, message.payload)
             return task
 
         if if_generation not in (_ANY_GENERATION, record.generation):
@@ -337,14 +348,29 @@ class Tasks:
             )
         if record.quarantine:
             raise error("INVALID_REQUEST", reason=HELD_REASON)
-        if len(record.messages) >= TASK_MESSAGES_MAX:
+        # The messages of others must not keep an approver from answering.
+        if len(record.messages) >= TASK_MESSAGES_MAX and not record.is_answer(if_generation):
             raise error(
                 "LIMIT_EXCEEDED",
                 reason=f"{TASK_MESSAGES_MAX} messages of the task that no worker has processed",
             )
         if record.ask is not None:
-            record.ask.check(message.header, message.payload)
+            record.ask.check(sender, message.header, message.payload)
         return task
+
+    def sender_record(self, header: bytes, sender: Author | None) -> AnswerRecord | None:
+        """Return the record for a message to an open task; None until all brokers can store it.
+
+        Raises an Mq9Error for a claim that cannot be stored.
+        """
+        claim = claim_in(header)
+        if self._writer.mailboxes.owner.feature_level >= ANSWER_RECORDS:
+            return record_of(sender, claim, shown_ms(self._clock, self._clock.wall_ms()))
+        if claim:
+            raise error(
+                "UNAVAILABLE", reason="mq9-on-behalf-of needs the newest release on all brokers"
+            )
+        return None
 
     def open(
         self, mailbox: Mailbox, opening: TaskOpening, options: SendOptions, msg_id: int
@@ -465,14 +491,22 @@ class Tasks:
         msg_id: int,
         *,
         if_generation: int = _ANY_GENERATION,
+        sender: AnswerRecord | None = None,
     ) -> int:
         """Queue a staged message for a task, and return the generation of the event."""
         record = task.record
         if record.state in ENDED:
             return record.generation
-        is_answer = record.state in ASKING and not record.messages
+        is_answer = record.is_answer(if_generation)
+        if sender is not None:
+            sender = replace(sender, generation=record.generation + 1)
+            if is_answer:
+                put_answer(mailbox, task, sender)
+            else:
+                record.note_early_message(msg_id, sender)
         record.add_message(tier, msg_id, if_generation)
-        if is_answer and self._writer.mailboxes.owner.feature_level >= STEPS:
+        ends_asking = is_answer and record.state in ASKING
+        if ends_asking and self._writer.mailboxes.owner.feature_level >= STEPS:
             self.store.put_first(mailbox, task)
         state = _WORKING if record.state is _WORKING else _SUBMITTED
         self.store.change(mailbox, task, TaskEvent(state, tier=tier, msg_id=msg_id))
@@ -891,6 +925,9 @@ class Tasks:
         self.store.stage(mailbox, task, event, update.result, update.snapshot)
 
         self._wait_or_report(mailbox, task, update)
+        if record.early_messages and (answered := record.take_early_answer()) is not None:
+            put_answer(mailbox, task, answered)
+            self.store.stage(mailbox, task, None)
         if record.held_key is not None and task.current and record.continued is None:
             advance_waiting_message(mailbox, task)
             self.store.stage(mailbox, task, None)
@@ -964,6 +1001,12 @@ class Tasks:
                     "INVALID_REQUEST",
                     reason="the task waits, so it can only end, or keep the state working",
                 )
+        is_from_outside = not update.fence and task.record.attempt > 0
+        if is_from_outside and update.is_event and task.record.needs_approver and not ends_task:
+            # The event would replace the question by one that anybody may answer.
+            raise error(
+                "INVALID_REQUEST", reason="the task waits for an approver, and can only end"
+            )
         # While the request waited, its object may have got another owner.
         if update.link is not None:
             self._objects.find_upload(mailbox, update.link.digest, update.link.parts)
@@ -1184,6 +1227,11 @@ class Tasks:
         options, header = inherit(
             self.inputs.options_of(mailbox, task), SendOptions(), _DEFAULT_HEADER
         )
+        sender = self.sender_record(b"", None)
+        if sender is not None:
+            sender = replace(sender, is_default=True)
+            if task.record.is_answer(_ANY_GENERATION):
+                header = sender.in_header(header)
         answer = Offer(
             BROKER,
             mailbox,
@@ -1195,7 +1243,7 @@ class Tasks:
         )
         with mailbox.backend.commit.atomic():
             self._writer.accept(mailbox, admit(self._writer.mailboxes, answer))
-            self.add_message(mailbox, task, options.tier, mailbox.last_id)
+            self.add_message(mailbox, task, options.tier, mailbox.last_id, sender=sender)
 
 
 def _lease_for_other_group(
@@ -1240,6 +1288,8 @@ def _for_worker(task: Task, delivery: Delivery, message: StoredMessage) -> Store
     ):
         # Otherwise a redriven task of an unknown sender would wait for a key for ever.
         message = message._replace(header=with_lines(message.header, b"mq9-restarted: true\r\n"))
+    if record.early_messages and (answered := record.early_answer(delivery.msg_id)) is not None:
+        message = message._replace(header=answered.in_header(message.header))
     # Unpacking and rebuilding the tuple is faster than `_replace`.
     create_ms, expires_ms, header, key, tags, reply, payload = message
     return StoredMessage(

@@ -33,6 +33,7 @@ from broker_node.mailbox.context.context import Contexts
 from broker_node.mailbox.context.screening import screen_context
 from broker_node.mailbox.context.session_turns import SessionTurns, Turn, TurnKey
 from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
+from broker_node.mailbox.tasks.approvals import CLAIM_HEADER, AnswerRecord
 from broker_node.mailbox.tasks.copies import OF_TASK_LINE
 from broker_node.mailbox.tasks.labels import holder_of, identity_of
 from broker_node.mailbox.tasks.notes import Signal
@@ -58,6 +59,7 @@ from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter, SendDone
 from broker_node.storage.layout import TIERS
 from broker_node.storage.object_rows import ObjectLink, message_link_key
+from mq9.access.principal import Author
 from mq9.common.config.features import CONVERSATIONS, TASK_LABELS
 from mq9.errors import Mq9Error, NotLoaded, UnavailableError, error
 from mq9.protocol.address import new_secret
@@ -99,6 +101,7 @@ class _Send:
     refusal: str = ""  # if set, a member of a task group is rejected for this reason
     signal: Signal | None = None  # for a new task
     on_staged: OnStaged | None = None
+    sender: Author | None = None  # the client, to whom the approvers of a question are compared
     msg_id: int = 0  # once the message is staged
 
     @property
@@ -144,7 +147,9 @@ class AtomicSends:
         options = message.options
         if options.delay_ms:
             message = replace(message, header=without_delay(message.header))
-        send = _Send(mailbox, message, done, signal=signal, on_staged=on_staged)
+        send = _Send(
+            mailbox, message, done, signal=signal, on_staged=on_staged, sender=message.author
+        )
         if not options.session and message.letter is None:
             self._store(send, None)
         elif options.context_bytes or send.turn_key in self._turns:
@@ -158,6 +163,12 @@ class AtomicSends:
                 self._store(send, failure)
         else:
             self._check_session(send, partial(self._store, send))
+
+    def answer(
+        self, mailbox: Mailbox, message: NewMessage, sender: Author | None, done: ReplyDone
+    ) -> None:
+        """Store the message of a TASK.ANSWER, whose author can be another user than its sender."""
+        self._store(_Send(mailbox, message, done, sender=sender), None)
 
     def reply_if_taken(self, mailbox: Mailbox, idempotency_id: bytes, done: ReplyDone) -> bool:
         """If a task has this idempotency id, reply as to a duplicate, and return True.
@@ -400,17 +411,23 @@ class AtomicSends:
         is_new = options.task == NEW_TASK
         task_id = new_secret() if is_new else options.task
         task: Task | None = None  # the open task that gets the message
+        sender: AnswerRecord | None = None
         if task_id and not is_new:
-            task = self._tasks.check_message(mailbox, task_id, message)
+            task = self._tasks.check_message(mailbox, task_id, message, send.sender)
+            sender = self._tasks.sender_record(message.header, send.sender)
             options, header = inherit(
-                self._tasks.inputs.options_of(mailbox, task), options, message.header
+                self._tasks.inputs.options_of(mailbox, task),
+                options,
+                without(message.header, CLAIM_HEADER),
             )
             message = replace(message, header=header, options=options)
 
-        # The copies are made from `message`, so they do not get the context.
+        # The copies are made from `message`, so they get neither the context nor the sender.
         header, session = message.header, options.session
         if send.context:
             header = with_context(header, send.context)
+        if task and sender and task.record.is_answer(options.if_generation):
+            header = sender.in_header(header)
         if task_id:
             header = with_task(header, task_id)
         stored = replace(message, header=header)
@@ -437,7 +454,12 @@ class AtomicSends:
                 offer = copy_for_session(TASK_SESSION, mailbox, message, opening.session, lines)
                 self._transfers.stage_later(replace(offer, author=opening.author))
             generation = self._tasks.add_message(
-                mailbox, task, options.tier, msg_id, if_generation=options.if_generation
+                mailbox,
+                task,
+                options.tier,
+                msg_id,
+                if_generation=options.if_generation,
+                sender=sender,
             )
             fields.update(task=task_id.decode(), generation=generation)
         elif is_new:

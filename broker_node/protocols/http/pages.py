@@ -8,6 +8,7 @@ from errors.
 from __future__ import annotations
 
 import asyncio
+from copy import copy
 from typing import Final
 
 import msgspec
@@ -15,6 +16,7 @@ from aiohttp import web
 from msgspec import Raw
 
 from broker_node.core import Port, ServerHost, failure_in
+from broker_node.mailbox.tasks.approvals import BY_TASK_TOKEN
 from broker_node.protocols.http.caller import HEADERS, HttpCaller
 from broker_node.protocols.http.headers import command_header
 from broker_node.protocols.http.login import unauthorized
@@ -40,7 +42,7 @@ _SHOWN_FIELDS: Final = frozenset((
     "error", "state", "generation", "attempt", "reason", "created_ms", "updated_ms", "deadline_ms",
     "usage", "result", "result_object", "result_files", "events", "questions", "trimmed", "time_ms",
     "event", "ask", "kind", "value", "cursor", "omitted", "source", "id", "agent", "question",
-    "choices", "type", "default", "schema",
+    "choices", "type", "default", "schema", "refusal",
 ))  # fmt: skip
 _objects: Final = msgspec.json.Decoder(dict[str, Raw])
 _lists: Final = msgspec.json.Decoder(list[Raw])
@@ -120,8 +122,11 @@ class PageCaller(HttpCaller):
         author = self.permit.author
         identity = ANONYMOUS if author is None else self.identity
         self._rights.log_in(identity, self.request.remote or "")
-        if author is not None:
-            self._rights.access = self.broker.access.access_of_author(author)
+        if author is None:
+            return
+        access = self._rights.access = copy(self.broker.access.access_of_author(author))
+        if access is not None:  # Whoever has the token must not answer in the name of its maker.
+            access.author = access.author._replace(groups=access.author.groups | {BY_TASK_TOKEN})
 
     def is_current(self) -> bool:
         access = self.broker.access
@@ -148,6 +153,10 @@ def _shown(value: Raw) -> Raw:
     for name in fields.keys() & {"events", "questions"}:
         items = [_shown(each) for each in _lists.decode(fields[name])]
         fields[name] = Raw(msgspec.json.encode(items))
+    if "ask" in fields:
+        form = _objects.decode(fields["ask"])
+        form.pop("approvers", None)
+        fields["ask"] = Raw(msgspec.json.encode(form))
     if bytes(fields.get("kind", b"")) == b'"question"':
         fields["value"] = _shown(fields["value"])
     return Raw(msgspec.json.encode(fields))

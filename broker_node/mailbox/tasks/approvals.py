@@ -1,0 +1,98 @@
+"""Who may answer a question, and the record of who has. No IO.
+
+docs/design/approvals.md has the reasons.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Final
+
+import msgspec
+
+from mq9.access.policy import ANONYMOUS
+from mq9.access.principal import OPERATOR_NAME, Author, Principal, is_name
+from mq9.common.config.limits import PRINCIPAL_CHARS_MAX
+from mq9.errors import error
+from mq9.protocol.headers import value, with_lines
+
+APPROVERS_MAX: Final = 100
+REFUSAL_BYTES_MAX: Final = 1024
+TASK_ANSWERS_MAX: Final = 1000
+
+CLAIM_HEADER: Final = "mq9-on-behalf-of"
+# The author of a request with a task token is its maker, with this group. No real group has a `$`.
+BY_TASK_TOKEN: Final = "$task-token"  # noqa: S105  # This is a name, and no secret.
+_GROUP: Final = "group:"
+
+
+class AnswerRecord(msgspec.Struct, array_like=True, frozen=True):
+    """Who has answered, and when. Stored as a msgpack array: append fields with defaults."""
+
+    time_ms: int  # As clients see it, so that the header and the status agree for ever.
+    user: str = ""
+    on_behalf_of: str = ""
+    is_default: bool = False
+    token_of: str = ""  # The user who has made the task token with which somebody has answered.
+    generation: int = 0  # The event with which the message has reached the task.
+
+    def fields(self) -> dict[str, object]:
+        """Return the record as clients get it, without empty fields."""
+        fields = {
+            "user": self.user,
+            "time_ms": self.time_ms,
+            "on_behalf_of": self.on_behalf_of,
+            "default": self.is_default,
+            "token_of": self.token_of,
+            "generation": self.generation,
+        }
+        return {name: each for name, each in fields.items() if each}
+
+    def in_header(self, header: bytes) -> bytes:
+        """Return the header block with this record. Some NATS clients accept only ASCII there."""
+        fields = self.fields()
+        fields.pop("generation", None)
+        text = json.dumps(fields, separators=(",", ":"), ensure_ascii=True)
+        return with_lines(header, b"mq9-answered: %b\r\n" % text.encode())
+
+
+def record_of(sender: Author | None, claim: str, time_ms: int) -> AnswerRecord:
+    """Return the record for a message of this client."""
+    if sender is None or sender.name == ANONYMOUS.principal.name:
+        return AnswerRecord(time_ms, on_behalf_of=claim)
+    if BY_TASK_TOKEN in sender.groups:
+        return AnswerRecord(time_ms, on_behalf_of=claim, token_of=sender.name)
+    return AnswerRecord(time_ms, sender.name, claim)
+
+
+def is_claim(text: str) -> bool:
+    """Whether this text can be the name of the person for whom a user answers."""
+    has_control_character = any(each < " " or "\x7f" <= each <= "\x9f" for each in text)
+    return len(text) <= PRINCIPAL_CHARS_MAX and not has_control_character
+
+
+CLAIM_RULE: Final = f"up to {PRINCIPAL_CHARS_MAX} characters, without control characters"
+
+
+def claim_in(header: bytes) -> str:
+    """Return the value of mq9-on-behalf-of, or empty. Raises INVALID_HEADER."""
+    claim = value(header, CLAIM_HEADER).decode(errors="replace")
+    if not is_claim(claim):
+        raise error("INVALID_HEADER", name=CLAIM_HEADER, reason=CLAIM_RULE)
+    return claim
+
+
+def is_approver_name(text: str) -> bool:
+    """Whether `approvers` may contain this text."""
+    if text.startswith(_GROUP):
+        # The name of a group can contain spaces.
+        return is_name(text.removeprefix(_GROUP).replace(" ", "_"))
+    return is_name(text) or text == OPERATOR_NAME
+
+
+def is_approver(sender: Author | None, approvers: tuple[str, ...]) -> bool:
+    """Whether the client is an authenticated user of this cluster whom the list names."""
+    if sender is None or BY_TASK_TOKEN in sender.groups:
+        return False
+    is_user = sender.name != ANONYMOUS.principal.name and is_approver_name(sender.name)
+    return is_user and not Principal(sender.name, sender.groups).grantees.isdisjoint(approvers)
