@@ -532,6 +532,12 @@ DRAIN_RESERVE_S: Final = 1.0
 FREED_RANGES_MAX: Final = 1000
 #: a person selects one of them
 QUESTION_CHOICES_MAX: Final = 100
+#: users and groups that may answer one question; a larger circle is a group
+APPROVERS_MAX: Final = 100
+#: the reason for which a worker has refused an answer; same as the reason of a task
+REFUSAL_BYTES_MAX: Final = 1024
+#: a task keeps the records of its latest answers, as many as events
+TASK_ANSWERS_MAX: Final = 1000
 #: the choices and the default; the record of the task contains them
 QUESTION_FORM_BYTES_MAX: Final = 16 * 1024
 # parts of live output in one request, as many as the messages of one FETCH
