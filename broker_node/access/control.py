@@ -26,7 +26,8 @@ from broker_node.access.searches import Searches
 from broker_node.access.trust import TrustedKeys
 from broker_node.base.loop_hooks import LoopHooks
 from mq9.access.grants import Decision, Grant, ms_until_next_rate
-from mq9.access.passwords import IsWaiting, OnVerified, PasswordCheck, PasswordVerifier
+from mq9.access.identities import PendingLogin, UnknownKey
+from mq9.access.passwords import IsWaiting, OnVerified, PasswordVerifier
 from mq9.access.policy import ANONYMOUS, OPERATOR, Policy
 from mq9.access.principal import NO_ACCOUNT, Author, Credentials, Identity, Principal
 from mq9.access.quotas import NO_QUOTA, Quota, Terms
@@ -412,17 +413,21 @@ class AccessControl:
             self.policy = Policy(self.policy.text, self.tokens)
             self._on_new_policy()
 
-    def verify(self, credentials: Credentials) -> Identity | PasswordCheck | None:
+    def verify(self, credentials: Credentials) -> Identity | PendingLogin | None:
         """The identity that the document gives to a client."""
         assert self.policy is not None, "without a document, there is nothing to compare with"
         identities = self.policy.identities
         return identities.verify(credentials) if identities else ANONYMOUS
 
-    def verify_password(
-        self, check: PasswordCheck, network: str, on_verified: OnVerified, is_waiting: IsWaiting
+    def finish_login(
+        self, login: PendingLogin, network: str, on_verified: OnVerified, is_waiting: IsWaiting
     ) -> None:
-        """See `PasswordVerifier.verify`."""
-        self._verifier.verify(check, network, on_verified, is_waiting)
+        """Call `on_verified` later: a password needs a thread, and a token can need a new key."""
+        if isinstance(login, UnknownKey):
+            assert self.tokens is not None, "only this verifier returns an unknown key"
+            self.tokens.wait_for_key(login, on_verified)
+        else:
+            self._verifier.verify(login, network, on_verified, is_waiting)
 
     def access_of(self, identity: Identity, address: str) -> ClientAccess | None:
         """What a client may do; None if there is no document.

@@ -1,8 +1,10 @@
 """OAuth 2 access tokens: JWTs (RFC 9068) that an issuer has signed.
 
 The issuer publishes its public keys (a JWKS) in a file or at a URL. `TokenVerifier.run` loads them
-again regularly, and also after a token with an unknown key. If a load fails, the previous keys stay
-valid. So the verification needs no network.
+again regularly. If a load fails, the previous keys stay valid, so a known key needs no network.
+
+Some issuers sign with a new key from the moment at which they publish it. So a login with an
+unknown key waits for one more load. Anybody can send such tokens, so these loads are limited.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ import hashlib
 import logging
 from collections.abc import Callable
 from itertools import chain, islice
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 import aiohttp
@@ -21,16 +23,20 @@ import jwt
 import msgspec
 from jwt.types import Options
 
-from mq9.access.principal import Identity, Principal, is_name
+from broker_node.access.token_claims import check_audience, shown, subject_of
+from mq9.access.identities import UnknownKey
+from mq9.access.principal import Identity
 from mq9.access.public_keys import TOKEN_ALGORITHMS, PublicKey, keys_in_set
 from mq9.common.base.clock import Clock
 from mq9.common.config.limits import (
+    ACCESS_TOKEN_CHARS_MAX,
     ACCESS_TOKEN_SKEW_S,
     ACCESS_TOKENS_REMEMBERED_MAX,
     ISSUER_KEYS_BYTES_MAX,
     ISSUER_KEYS_REFRESH_S,
     ISSUER_KEYS_RETRY_S,
     ISSUER_KEYS_TIMEOUT_S,
+    ISSUER_KEYS_UNKNOWN_MAX,
 )
 from mq9.common.config.settings import Settings, is_local
 from mq9.common.files.json_depth import shallow
@@ -40,9 +46,12 @@ from mq9.errors import error
 log = logging.getLogger("mq9.access")
 
 _TRIED_MAX: Final = 8  # keys for one token. An issuer has two or three, and each takes 0.1 ms
+_ALGORITHMS: Final = tuple(dict.fromkeys(chain.from_iterable(TOKEN_ALGORITHMS.values())))
 _TYPES: Final = ("jwt", "at+jwt", "application/at+jwt")
-# `_decode` checks the times, because PyJWT does not use the clock of the broker.
+_NOTES_MAX: Final = 16  # different notes in the log, between two changes of the keys
+# `_decode` checks the times, because PyJWT does not use the clock of the broker, and the audience.
 _OPTIONS: Final[Options] = {
+    "verify_aud": False,
     "verify_exp": False,
     "verify_nbf": False,
     "verify_iat": False,
@@ -62,6 +71,22 @@ _Time = Annotated[float, msgspec.Meta(ge=0, le=1e11)]  # seconds since 1970
 class _Times(msgspec.Struct):
     exp: _Time
     nbf: _Time = 0
+
+
+class _UnknownKeyError(jwt.InvalidKeyError):
+    """No known key has signed a token that is otherwise meant for this broker."""
+
+    def __init__(self, kid: str) -> None:
+        super().__init__(f"no key in --oauth-keys has signed it; it names the key {shown(kid)}")
+        self.kid = kid
+
+
+class Verdict(NamedTuple):
+    """What the broker makes of a token."""
+
+    identity: Identity | None  # None: the token is refused
+    reason: str  # Why it is refused, or why its user may lack a group.
+    unknown_kid: str | None = None  # The id of a key that the issuer may have published by now.
 
 
 class TokenVerifier:
@@ -85,61 +110,105 @@ class TokenVerifier:
         self._clock = clock
         self._on_withdrawn = on_withdrawn
         self._issuer = settings.oauth_issuer
-        self._audience = settings.oauth_audience
+        self._settings = settings
         self._key_set = settings.oauth_keys
         self._is_remote = url.scheme in {"http", "https"}
-        self._name_claim = settings.oauth_name_claim
-        self._groups_claim = settings.oauth_groups_claim
         self._keys: dict[str, PublicKey] = {}  # by thumbprint
         self._document = b""  # that contained the keys
         self._verified: dict[bytes, Identity] = {}  # by the hash of the token, oldest first
-        self._refreshed_s = 0.0
+        self._logged_notes: set[str] = set()
+        self._requested_s: dict[str, float] = {}  # when each unknown key id has caused a load
+        self._waiting: dict[str, list[Callable[[], None]]] = {}  # for such a load, by key id
         self._is_key_missing = anyio.Event()
 
     # --- Tokens -----------------------------------------------------------------------------------
 
+    def log_in(self, token: str) -> Identity | UnknownKey | None:
+        """Return the identity in a token, or None if the token is not valid.
+
+        If the result is an `UnknownKey`, pass it to `wait_for_key` at once.
+        """
+        verdict = self._recall_or_judge(token)
+        if verdict.unknown_kid is not None and self._request_key(verdict.unknown_kid):
+            return UnknownKey(verdict.unknown_kid, token)
+        return self._identity_in(verdict)
+
     def verify(self, token: str) -> Identity | None:
-        """The identity in a token, or None if the token is not valid."""
-        digest = hashlib.sha256(token.encode()).digest()
-        identity = self._verified.get(digest)
-        if identity is None:
-            try:
-                identity = self._decode(token)
-            except (jwt.PyJWTError, msgspec.MsgspecError, ValueError) as failure:
-                # The text of the failure may contain parts of the token.
-                log.info("an access token is not valid: %s", type(failure).__name__)
-                return None
-            if len(self._verified) >= ACCESS_TOKENS_REMEMBERED_MAX:
-                del self._verified[next(iter(self._verified))]
-            self._verified[digest] = identity
-        return identity if self._clock.real_ms() < identity.expires_ms else None
+        """Return the identity in a token, or None if the known keys do not prove one."""
+        return self._identity_in(self._recall_or_judge(token))
+
+    def judge(self, token: str) -> Verdict:
+        """Check a token with the known keys."""
+        try:
+            return self._decode(token)
+        except _UnknownKeyError as failure:
+            return Verdict(None, f"InvalidKeyError: {failure}", failure.kid)
+        except jwt.PyJWTError as failure:
+            return Verdict(None, f"{type(failure).__name__}: {failure}")
+        except (msgspec.MsgspecError, ValueError):
+            # The text of such a failure may contain parts of the token.
+            return Verdict(None, "it is no signed JWT with `exp`; an opaque token cannot be read")
 
     def has_key(self, thumbprint: str) -> bool:
         """Whether the issuer still uses the key."""
         return thumbprint in self._keys
 
-    def _decode(self, token: str) -> Identity:
-        encoded_header, _claims = (
+    def _recall_or_judge(self, token: str) -> Verdict:
+        digest = hashlib.sha256(token.encode("utf-8", "surrogatepass")).digest()
+        identity = self._verified.get(digest)
+        if identity is not None and self._clock.real_ms() < identity.expires_ms:
+            return Verdict(identity, "")
+        verdict = self.judge(token)
+        if verdict.identity is not None:
+            if len(self._verified) >= ACCESS_TOKENS_REMEMBERED_MAX:
+                del self._verified[next(iter(self._verified))]
+            self._verified[digest] = verdict.identity
+        return verdict
+
+    def _identity_in(self, verdict: Verdict) -> Identity | None:
+        """Log the reason of a verdict. A note usually applies to many users, so it appears once."""
+        identity, reason, _ = verdict
+        if identity is None:
+            log.info("an access token is not valid: %s", reason)
+        elif reason and reason not in self._logged_notes and len(self._logged_notes) < _NOTES_MAX:
+            self._logged_notes.add(reason)
+            log.warning("the access token of %s is valid, but %s", identity.principal.name, reason)
+        return identity
+
+    def _decode(self, token: str) -> Verdict:
+        """Return the verdict on a valid token. Otherwise, raise an exception with the reason."""
+        if len(token) > ACCESS_TOKEN_CHARS_MAX:
+            raise jwt.InvalidTokenError(
+                f"it has {len(token)} characters, and the limit is {ACCESS_TOKEN_CHARS_MAX}"
+            )
+        encoded_header, encoded_claims = (
             shallow(utf8(base64.urlsafe_b64decode(part + "=="))) for part in token.split(".")[:-1]
         )
         header = msgspec.json.decode(encoded_header, type=_Header)
         if header.typ.lower() not in _TYPES:
-            raise jwt.InvalidTokenError
+            raise jwt.InvalidTokenError(f"its `typ` is {shown(header.typ)}")
+        # These checks come before the signature, so that a stale or foreign token causes no load.
+        unverified = msgspec.json.decode(encoded_claims, type=dict[str, Any])
+        if unverified.get("iss") != self._issuer:
+            raise jwt.InvalidIssuerError(
+                f"its `iss` is {shown(unverified.get('iss'))}, "
+                f"but --oauth-issuer is {self._issuer!r}"
+            )
+        expires_ms = self._check_times(msgspec.convert(unverified, _Times))
+
         thumbprint, claims = self._verify_signature(token, header)
-        times = msgspec.convert(claims, _Times)
+        check_audience(claims, self._settings.oauth_audience)
+        principal, note = subject_of(claims, self._settings)
+        return Verdict(Identity(principal, "token", thumbprint, expires_ms), note)
+
+    def _check_times(self, times: _Times) -> int:
+        """Return when the token expires, or raise an exception if it is not valid now."""
         now_s = self._clock.real_ms() / 1000
-        if not times.nbf - ACCESS_TOKEN_SKEW_S <= now_s < times.exp + ACCESS_TOKEN_SKEW_S:
-            raise jwt.ExpiredSignatureError
-        name = msgspec.convert(claims.get(self._name_claim), str)
-        groups = msgspec.convert(claims.get(self._groups_claim, []), list[str] | str)
-        if not is_name(name):
-            raise jwt.InvalidTokenError
-        principal = Principal(
-            name, frozenset(groups.split() if isinstance(groups, str) else groups)
-        )
-        return Identity(
-            principal, "token", thumbprint, int((times.exp + ACCESS_TOKEN_SKEW_S) * 1000)
-        )
+        if now_s >= times.exp + ACCESS_TOKEN_SKEW_S:
+            raise jwt.ExpiredSignatureError(f"it expired {now_s - times.exp:.0f} s ago")
+        if now_s < times.nbf - ACCESS_TOKEN_SKEW_S:
+            raise jwt.ImmatureSignatureError(f"it becomes valid in {times.nbf - now_s:.0f} s")
+        return int((times.exp + ACCESS_TOKEN_SKEW_S) * 1000)
 
     def _verify_signature(self, token: str, header: _Header) -> tuple[str, dict[str, Any]]:
         """The thumbprint of the key that has signed the token, and its claims.
@@ -147,6 +216,10 @@ class TokenVerifier:
         The id of a key is only a hint (RFC 7515, 4.1.4): if the token or the key has none, the
         signature decides.
         """
+        if header.alg not in _ALGORITHMS:
+            raise jwt.InvalidAlgorithmError(
+                f"its `alg` is {shown(header.alg)}, and not one of {', '.join(_ALGORITHMS)}"
+            )
         fitting = (
             (thumbprint, key.public)
             for thumbprint, key in self._keys.items()
@@ -154,38 +227,65 @@ class TokenVerifier:
         )
         for thumbprint, public in islice(fitting, _TRIED_MAX):
             try:
-                claims = jwt.decode(
-                    token,
-                    public,
-                    [header.alg],
-                    _OPTIONS,
-                    audience=self._audience,
-                    issuer=self._issuer,
-                )
+                claims = jwt.decode(token, public, [header.alg], _OPTIONS, issuer=self._issuer)
             except (jwt.InvalidSignatureError, jwt.InvalidKeyError):
                 continue
+            except jwt.PyJWTError as failure:  # Its text may contain parts of the token.
+                raise jwt.InvalidTokenError(type(failure).__name__) from None
             return thumbprint, claims
-        self._on_unknown_key()
-        raise jwt.InvalidKeyError
+        raise _UnknownKeyError(header.kid)
 
     # --- Keys of the issuer -----------------------------------------------------------------------
 
-    def _on_unknown_key(self) -> None:
-        """Request a refresh unless one is recent, because the issuer may have a new key."""
-        if self._clock.monotonic_s() - self._refreshed_s >= ISSUER_KEYS_RETRY_S:
-            self._is_key_missing.set()
+    def _request_key(self, kid: str) -> bool:
+        """Request a load for an unknown key. Returns False if the limit permits none.
+
+        Each key id counts once, so a client that retries with a withdrawn key locks nobody out.
+        """
+        if kid in self._waiting:
+            return True
+        now_s = self._clock.monotonic_s()
+        self._requested_s = {
+            each: time_s
+            for each, time_s in self._requested_s.items()
+            if now_s - time_s < ISSUER_KEYS_RETRY_S
+        }
+        if kid in self._requested_s or len(self._requested_s) >= ISSUER_KEYS_UNKNOWN_MAX:
+            return False
+        self._requested_s[kid] = now_s
+        self._waiting[kid] = []
+        self._is_key_missing.set()
+        return True
+
+    def wait_for_key(
+        self, login: UnknownKey, on_verified: Callable[[Identity | None], None]
+    ) -> None:
+        """Verify the token of a login again after the next load."""
+        self._waiting[login.kid].append(lambda: on_verified(self.verify(login.token)))
 
     async def run(self, refresh_s: float = ISSUER_KEYS_REFRESH_S) -> None:
         """Load the keys again and again, until the task is cancelled."""
         while True:
-            self._is_key_missing = anyio.Event()
             with anyio.move_on_after(refresh_s):
                 await self._is_key_missing.wait()
+            # A key that is requested during this load can be newer than its result.
+            self._is_key_missing = anyio.Event()
+            requested = list(self._waiting)
             await self.refresh()
+            for kid in requested:
+                await self._continue_logins(self._waiting.pop(kid))
+
+    @staticmethod
+    async def _continue_logins(logins: list[Callable[[], None]]) -> None:
+        for login in logins:
+            try:
+                login()
+            except Exception:  # a bug in one connection must not end the broker
+                log.exception("a bug in a login")
+            await anyio.lowlevel.checkpoint()  # Each login verifies a signature.
 
     async def refresh(self) -> None:
         """Load the keys now. If that fails, log a warning and keep the previous keys."""
-        self._refreshed_s = self._clock.monotonic_s()
         try:
             document = await (
                 download_keys(self._key_set)
@@ -204,6 +304,7 @@ class TokenVerifier:
             self._keys = keys
             self._document = document
             self._verified.clear()  # the tokens of these keys are not valid any more
+            self._logged_notes.clear()
             log.info("loaded %d keys of %s", len(keys), self._issuer)
             if withdrawn:
                 self._on_withdrawn()
@@ -233,5 +334,5 @@ def _read_keys(document: bytes) -> dict[str, PublicKey]:
     """The keys that can sign tokens, by thumbprint. Raises an exception if there is none."""
     usable = {key.thumbprint: key for key in keys_in_set(document, TOKEN_ALGORITHMS)}
     if not usable:
-        raise ValueError(f"no key for {', '.join(chain.from_iterable(TOKEN_ALGORITHMS.values()))}")
+        raise ValueError(f"no key for {', '.join(_ALGORITHMS)}")
     return usable

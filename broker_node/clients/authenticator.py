@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from broker_node.access.control import AccessControl
 from broker_node.clients.connect import ConnectOptions
-from mq9.access.passwords import PasswordCheck
+from mq9.access.identities import PendingLogin
 from mq9.access.policy import ANONYMOUS, OPERATOR
 from mq9.access.principal import Credentials, Identity
 from mq9.common.config.limits import AUTH_ERROR_INTERVAL_S, AUTH_ERROR_NETWORKS_MAX
@@ -81,10 +81,10 @@ class Authenticator:
 
     def authenticate(
         self, options: ConnectOptions, nonce: str, certificate: Mapping[str, Any] | None
-    ) -> Identity | PasswordCheck | None:
+    ) -> Identity | PendingLogin | None:
         """Return the identity of the client, or None if its credentials are wrong.
 
-        A `PasswordCheck` means that a password must first be verified, which takes a thread.
+        A `PendingLogin` must go to `AccessControl.finish_login` at once.
         """
         if self._has_credentials and self._matches(options, self._secrets):
             return OPERATOR

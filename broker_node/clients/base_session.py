@@ -39,8 +39,8 @@ from broker_node.clients.connection import Connection
 from broker_node.clients.graceful_close import GracefulClose
 from broker_node.clients.session_access import SessionAccess
 from broker_node.pubsub.sublist import Subscription
+from mq9.access.identities import PendingLogin
 from mq9.access.operator_key import PROOF_PREFIX, Binding
-from mq9.access.passwords import PasswordCheck
 from mq9.access.principal import NO_ACCOUNT, NO_ACTOR, Actor, Identity, Principal
 from mq9.common.base.shares import network_of
 from mq9.common.config.limits import SUBSCRIPTION_TOKENS_MAX
@@ -347,11 +347,11 @@ class BaseSession(ABC, Generic[F]):
         result = self._proven_operator(options) or self._manager.auth.authenticate(
             options, self._permissions.nonce, self.link.client_certificate()
         )
-        if not isinstance(result, PasswordCheck):
+        if not isinstance(result, PendingLogin):
             self._on_verified(options, result)
             return
         self.is_authenticating = True
-        self._broker.access.verify_password(
+        self._broker.access.finish_login(
             result, self.network, partial(self._on_verified, options), self._awaits_login
         )
 

@@ -56,6 +56,7 @@ from mq9.common.config.features import (
     EXACT_NAMES,
     GUARDS,
     LINE_COMMENTS,
+    QUOTED_GROUPS,
     SIGNED_CARDS,
     TENANTS,
     TOPICS,
@@ -104,6 +105,8 @@ def _levels_of(document: str, stored: str) -> Iterator[tuple[int, str]]:
         yield EXACT_NAMES, f"{EXACT} needs"
     if any(line.kind and line.comment not in stored for line in lines):
         yield LINE_COMMENTS, "a comment at the end of a line needs"
+    if any(line.has_quoted_group and line.text not in stored for line in lines):
+        yield QUOTED_GROUPS, "the name of a group in quotes needs"
 
 
 class ClusterEvents(Protocol):

@@ -17,7 +17,7 @@ import msgspec
 from broker_node.registry.flatten import card_of, cards_of, tags_of
 from broker_node.registry.records import STATES
 from broker_node.registry.visibility import PUBLIC, Visibility
-from mq9.access.principal import is_name
+from mq9.access.principal import is_grantee
 from mq9.access.tenants import NO_TENANT, Names
 from mq9.common.config import limits
 from mq9.common.files.json_depth import shallow
@@ -244,7 +244,7 @@ def _take_restricted(fields: dict[str, Any]) -> bytes:
     """
     restricted = fields.pop(RESTRICTED, None) or {}
     is_valid = isinstance(restricted, dict) and all(
-        (who == "anyone" or is_name(who.removeprefix("group:"))) and isinstance(each, dict)
+        (who == "anyone" or is_grantee(who)) and isinstance(each, dict)
         for who, each in restricted.items()
     )
     if not is_valid or any(RESTRICTED in card for card in cards_of(fields)):

@@ -23,7 +23,8 @@ from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from math import inf
 from typing import Any, Final, NamedTuple
 
-from mq9.access.principal import OPERATOR_NAME, Principal, is_name
+from mq9.access.lines import words_of
+from mq9.access.principal import OPERATOR_NAME, WORD_PREFIX, Principal, grantee_in, is_grantee
 from mq9.access.tenants import GROUP_PREFIX
 from mq9.common.config.limits import GRANT_CHARS_MAX, GRANTS_MAX
 from mq9.errors import error
@@ -128,20 +129,21 @@ _CONDITIONS: Final = {
 
 def parse_grant(line: str) -> Grant:
     """Read one line, which is neither empty nor a comment. Raises INVALID_REQUEST."""
-    words = line.split()
+    words = words_of(line)
     tail = " ".join(words[2:]).replace(" ,", ",").replace(", ", ",").split()
     if len(tail) < 2 or words[1] not in ("may", "never"):
+        example = 'group:"Former admins"' if line.startswith("group:") else "planner"
         raise _invalid(
-            reason="write WHO may WHAT WHERE or WHO never WHAT WHERE, for example: planner may send, receive orders.>"
+            reason=f"write WHO may WHAT WHERE or WHO never WHAT WHERE, for example: {example} may send, receive orders.>"
         )
-    who, effect = words[:2]
+    who, effect = grantee_in(words[0]), words[1]
     what, where, *conditions = tail
-    text = " ".join((who, effect, what.replace(",", ", "), where, *conditions))
+    text = " ".join((words[0], effect, what.replace(",", ", "), where, *conditions))
     if len(text) > GRANT_CHARS_MAX or not text.isprintable():
         raise _invalid(
             reason=f"a grant has at most {GRANT_CHARS_MAX} characters, and no control characters"
         )
-    if who != "anyone" and not is_name(who.removeprefix("group:")):
+    if who != "anyone" and not is_grantee(who):
         raise _invalid(reason=f"{who}: write the name of a client, group:NAME, or anyone")
     operations = frozenset(what.split(","))
     if not operations <= set(OPERATIONS):
@@ -353,13 +355,18 @@ class Grants:
         for number, line in enumerate(lines):
             if number == GRANTS_MAX:
                 raise error("LIMIT_EXCEEDED", reason=f"at most {GRANTS_MAX} grants")
-            self.by_grantee.setdefault(line.who, []).append(line)
-            # Subjects that begin with `$` have their own trees, so that no wildcard matches their
-            # first token.
-            self._trees[line.who, line.is_never, line.where.startswith(b"$")].add(number, line)
-            self._tokens.setdefault(line.who, dict(_WILDCARDS)).update(
-                (token, token) for token in line.where.split(b".")
-            )
+            self._add(line.who, number, line)
+            if line.is_never and line.who.startswith("group:"):
+                self._add(line.who.replace("group:", f"group:{WORD_PREFIX}", 1), number, line)
+
+    def _add(self, grantee: str, number: int, line: Grant) -> None:
+        self.by_grantee.setdefault(grantee, []).append(line)
+        # Subjects that begin with `$` have their own trees, so that no wildcard matches their
+        # first token.
+        self._trees[grantee, line.is_never, line.where.startswith(b"$")].add(number, line)
+        self._tokens.setdefault(grantee, dict(_WILDCARDS)).update(
+            (token, token) for token in line.where.split(b".")
+        )
 
     @contextmanager
     def with_unused_rates(self) -> Iterator[None]:

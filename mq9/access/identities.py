@@ -20,14 +20,14 @@ import hmac
 import re
 import secrets
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from mq9.access import certificates, nkeys, passwords
 from mq9.access.lines import Line, lines_of_kind
 from mq9.access.passwords import PasswordCheck
-from mq9.access.principal import Credentials, Identity, Principal, is_name
+from mq9.access.principal import Credentials, Identity, Principal, is_name, unquoted
 from mq9.common.config.limits import (
-    ACCESS_TOKEN_CHARS_MAX,
     IDENTITIES_MAX,
     IDENTITY_CHARS_MAX,
     PASSWORD_CHARS_MAX,
@@ -52,10 +52,22 @@ def new_api_key(user: str) -> tuple[str, str]:
     return key, f"user {user} key={key_id}:{_sha256(key)}"
 
 
+@dataclass(frozen=True, slots=True, repr=False)
+class UnknownKey:
+    """An access token whose key the broker must first load from the issuer."""
+
+    kid: str
+    token: str
+
+
+# Credentials whose verification continues later: see `AccessControl.finish_login`.
+PendingLogin = PasswordCheck | UnknownKey
+
+
 class AccessTokens(Protocol):
     """The interface of the OAuth `TokenVerifier`, whose module needs further libraries."""
 
-    def verify(self, token: str) -> Identity | None: ...
+    def log_in(self, token: str) -> Identity | UnknownKey | None: ...
 
     def has_key(self, key_id: str) -> bool: ...
 
@@ -91,7 +103,7 @@ class Identities:
         if match is None:
             raise line.invalid("write user NAME groups=NAME,NAME METHOD=VALUE; groups= is optional")
         user, groups, method, value = match.groups()
-        names = frozenset(groups.split(",") if groups else ())
+        names = frozenset(map(unquoted, groups.split(",") if groups else ()))
         if not all(is_name(name) for name in (user, *names)):
             raise line.invalid("this name of a user or a group is not allowed")
         credential, secret_hash = _parse_value(method, value)
@@ -128,7 +140,7 @@ class Identities:
             users.setdefault(Principal(user, self._groups[user]), []).append(shown)
         return users
 
-    def verify(self, credentials: Credentials) -> Identity | PasswordCheck | None:
+    def verify(self, credentials: Credentials) -> Identity | PendingLogin | None:
         """The identity of a client, or None if its credentials are wrong.
 
         Only the first credential counts that the client sent: nkey, password, token, certificate.
@@ -200,12 +212,12 @@ class Identities:
             key, password.encode("utf-8", "surrogatepass"), password_hash, identity, self._verified
         )
 
-    def _verify_token(self, token: str) -> Identity | None:
+    def _verify_token(self, token: str) -> Identity | UnknownKey | None:
         """Return the identity that an API key or an access token proves, or None."""
-        if len(token) > ACCESS_TOKEN_CHARS_MAX or not token.isascii():
+        if not token.isascii():
             return None
         if not token.startswith(API_KEY_PREFIX):
-            return self._tokens.verify(token) if self._tokens else None
+            return self._tokens.log_in(token) if self._tokens else None
         key_id = token.removeprefix(API_KEY_PREFIX).partition("_")[0]
         _, secret_hash = self._lines.get(("key", key_id), ("", ""))
         return (

@@ -5,6 +5,8 @@ to the command line.
 
 A comment begins with a word that begins with `#`, and ends with its line. `#` belongs to a value
 where the line needs one: `anyone may subscribe #general` has no comment.
+
+Spaces separate words, except in the quoted name of a group: `group:"Former admins" may send jobs`.
 """
 
 from __future__ import annotations
@@ -27,9 +29,13 @@ _KEYWORDS: Final[dict[str, Kind]] = {
 }
 _EFFECTS: Final = ("may", "never")
 _COMMENT: Final = re.compile(r"\s#")
+# The quotes must end a word or an element of a list, because other words can contain quotes too.
+_QUOTED_GROUP: Final = r'group:"[^"]++"(?![^\s,])'
+_WORD: Final = rf"(?:{_QUOTED_GROUP}|\S)++"
 # The beginning of each kind of line in which `#` is no comment.
 _VALUES: Final = {
-    "grant": re.compile(r"\S+\s+\S+\s+[^\s,]++(?:\s*+,\s*+[^\s,]++)*+\s+\S++"),
+    "grant": re.compile(rf"{_WORD}\s+\S+\s+[^\s,]++(?:\s*+,\s*+[^\s,]++)*+\s+\S++"),
+    "limit": re.compile(rf"limit\s+(?:{_QUOTED_GROUP})?"),
     "check": re.compile(r"check\s+\S++"),
     "pattern": re.compile(r"pattern\s+\S+\s+\S++"),
     "trust": re.compile(r'trust\s+\S+\s+\{(?:"(?:\\.|[^"\\])*+"|[^"#])*+'),
@@ -52,7 +58,13 @@ class Line(NamedTuple):
 
     @property
     def words(self) -> list[str]:
-        return self.text.split()
+        return words_of(self.text)
+
+    @property
+    def has_quoted_group(self) -> bool:
+        """Whether the line has a group in quotes, which release 0.10 would reject or misread."""
+        can_name_groups = self.kind in ("grant", "limit", "check")
+        return can_name_groups and re.search(_QUOTED_GROUP, self.text) is not None
 
     def invalid(self, reason: object) -> Mq9Error:
         """The error for this line.
@@ -60,6 +72,11 @@ class Line(NamedTuple):
         It does not contain the line, which may have a secret by mistake.
         """
         return error("INVALID_REQUEST", reason=f"line {self.number}: {reason}")
+
+
+def words_of(text: str) -> list[str]:
+    """Split the text of a line at the spaces that are not in the name of a group."""
+    return re.findall(_WORD, text) if 'group:"' in text else text.split()
 
 
 def read_line(raw: str, number: int = 1) -> Line:

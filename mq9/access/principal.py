@@ -10,6 +10,9 @@ from mq9.common.config.limits import PRINCIPAL_CHARS_MAX
 
 # words with a meaning at the begin of a line
 _RESERVED: Final = frozenset(("anyone", "user", "limit"))
+# A token can name its one group with a text of several words. Its user is then also in a group with
+# this prefix for each word, to which only `never` lines apply. No line can name such a group.
+WORD_PREFIX: Final = "$word:"
 
 
 class Principal(NamedTuple):
@@ -92,3 +95,34 @@ def is_name(text: str) -> bool:
     """
     is_word = 0 < len(text) <= PRINCIPAL_CHARS_MAX and text.isprintable() and " " not in text
     return is_word and text not in _RESERVED and not text.startswith(("group:", "peer:", "#", "$"))
+
+
+def is_grantee(who: str) -> bool:
+    """Whether this is the name of a user, or `group:NAME`.
+
+    The name of a group can contain spaces, because identity providers choose it.
+    """
+    if not who.startswith("group:"):
+        return is_name(who)
+    group = who.removeprefix("group:")
+    return group == group.strip() and is_name(group.replace(" ", "_"))
+
+
+def unquoted(name: str) -> str:
+    """Return the name of a group without the double quotes around it."""
+    is_quoted = len(name) > len('""') and name[0] == name[-1] == '"'
+    return name[1:-1] if is_quoted else name
+
+
+def grantee_in(word: str) -> str:
+    """Return the grantee that a word of a line names, such as `group:"Former admins"`."""
+    if not word.startswith("group:"):
+        return word
+    return f"group:{unquoted(word.removeprefix('group:'))}"
+
+
+def word_for(grantee: str) -> str:
+    """Return a grantee as a line must write it."""
+    if not grantee.startswith("group:") or " " not in grantee:
+        return grantee
+    return f'group:"{grantee_in(grantee).removeprefix("group:")}"'

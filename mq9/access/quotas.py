@@ -12,8 +12,8 @@ from decimal import Decimal
 from math import inf
 from typing import Final, NamedTuple
 
-from mq9.access.lines import lines_of_kind
-from mq9.access.principal import Principal, is_name
+from mq9.access.lines import lines_of_kind, words_of
+from mq9.access.principal import Principal, grantee_in, is_grantee
 from mq9.errors import Mq9Error, error
 
 _UNITS: Final = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40}
@@ -41,11 +41,12 @@ class Terms(NamedTuple):
 
 def _parse(line: str) -> tuple[str, Quota]:
     """Parse a `limit` line into its grantee and its quota. Raises INVALID_REQUEST."""
-    _, who, *words = [*line.split(), ""]
+    _, first, *words = [*words_of(line), ""]
+    who = grantee_in(first)
     try:
         limits = dict(word.split("=") for word in words if word)
         values = {name: _amount(name, text) for name, text in limits.items()}
-        is_known = who == "anyone" or is_name(who.removeprefix("group:"))
+        is_known = who == "anyone" or is_grantee(who)
         if not is_known or not values or len(limits) < len(words) - 1:
             raise ValueError(line)
         return who, Quota(**values)

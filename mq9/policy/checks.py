@@ -20,8 +20,8 @@ from enum import IntEnum
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from mq9.access.lines import Line, lines_of_kind
-from mq9.access.principal import is_name
+from mq9.access.lines import Line, lines_of_kind, words_of
+from mq9.access.principal import grantee_in, is_grantee, is_name
 from mq9.common.config.limits import (
     CHECK_LINES_MAX,
     EXAMPLES_MAX,
@@ -439,7 +439,7 @@ class Checks:
             raise ValueError(f"at most {EXAMPLES_MAX} different examples")
 
     def _add_check(self, line: str) -> None:
-        _, where, *words = (*_SPACED_SIGN.sub(r"\1", " ".join(line.split())).split(), "")
+        _, where, *words = (*words_of(_SPACED_SIGN.sub(r"\1", " ".join(words_of(line)))), "")
         text = " ".join(("check", where, *words)).rstrip()
         self._check_limits(text)
         tokens = tokens_of(where)
@@ -551,8 +551,8 @@ def _values(words: Iterable[str]) -> dict[str, str]:
 
 def _exempt_users(names: str) -> frozenset[str]:
     """The users and groups in the value of `unless`. Raises ValueError."""
-    exempt = frozenset(filter(None, names.split(",")))
-    if wrong := [who for who in exempt if not is_name(who.removeprefix("group:"))]:
+    exempt = frozenset(grantee_in(word) for word in names.split(",") if word)
+    if wrong := [who for who in exempt if not is_grantee(who)]:
         raise ValueError(f"unless={wrong[0]}: write the name of a user, or group:NAME")
     return exempt
 

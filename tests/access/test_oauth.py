@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import hashlib
 import hmac
@@ -24,7 +25,7 @@ from hypothesis import strategies as st
 from broker_node.access.oauth import TokenVerifier
 from broker_node.clients import connect
 from broker_node.clients.parser import Parser
-from mq9.access.identities import Identities
+from mq9.access.identities import Identities, UnknownKey
 from mq9.access.principal import Credentials, Identity, Principal
 from mq9.common.config.limits import (
     ACCESS_TOKEN_CHARS_MAX,
@@ -32,6 +33,7 @@ from mq9.common.config.limits import (
     CONNECT_BYTES_MAX,
     ISSUER_KEYS_BYTES_MAX,
     ISSUER_KEYS_RETRY_S,
+    ISSUER_KEYS_UNKNOWN_MAX,
 )
 from mq9.common.config.settings import Settings
 from mq9.errors import Mq9Error
@@ -156,6 +158,35 @@ async def test_log_contains_the_reason_but_not_the_token(
     assert not [part for part in token.split(".") if part in caplog.text]
 
 
+REASONS: dict[str, dict[str, Any]] = {
+    "its `aud` is 'other', but --oauth-audience is 'mq9'": {"aud": "other", "client_id": "mq9"},
+    "its `client_id` is 'other'": {"aud": None, "client_id": "other"},
+    "its `iss` is 'https://id.example.org/', but --oauth-issuer is": {"iss": ISSUER + "/"},
+    "it expired 3600 s ago": {"exp": NOW_S - 3600},
+    "it has no `sub` (--oauth-name-claim)": {"sub": None},
+    "its `sub` is 'a b'": {"sub": "a b"},
+    "characters, and the limit is 24576": {"padding": "x" * ACCESS_TOKEN_CHARS_MAX},
+    "it names the key 'other'": {"header": {"kid": "other"}},
+}
+
+
+@pytest.mark.parametrize("reason", REASONS)
+async def test_log_says_what_to_correct(verifier, caplog, reason):
+    caplog.set_level("INFO")
+    assert verifier.verify(_token(**REASONS[reason])) is None
+    assert reason in caplog.text
+
+
+async def test_client_id_stands_in_for_a_missing_audience(verifier):
+    assert verifier.verify(_token(aud=None, client_id="mq9")) is not None
+
+
+async def test_log_names_the_option_for_splitting_once(verifier, caplog):
+    for user in ("ana", "bob"):
+        assert verifier.verify(_token(sub=user, groups="Former admins")) is not None
+    assert caplog.text.count("--oauth-split-groups") == 1
+
+
 async def test_clocks_may_differ_a_little(verifier: TokenVerifier) -> None:
     assert verifier.verify(_token(nbf=NOW_S + ACCESS_TOKEN_SKEW_S, iat=NOW_S + 5))
     assert verifier.verify(_token(exp=NOW_S - ACCESS_TOKEN_SKEW_S + 1))
@@ -209,10 +240,10 @@ async def test_forged_token_is_rejected(verifier: TokenVerifier) -> None:
 
 
 async def test_longest_token_fits_into_connect(verifier: TokenVerifier) -> None:
-    groups = [f"group-{number:04}" for number in range(ACCESS_TOKEN_CHARS_MAX)]
+    groups = [f"{number:080}" for number in range(300)]
     count = next(
         count
-        for count in range(1000)
+        for count in range(200, len(groups))
         if len(_token(groups=groups[: count + 1])) > ACCESS_TOKEN_CHARS_MAX
     )
     token = _token(groups=groups[:count])
@@ -246,12 +277,6 @@ async def test_remembered_token_expires(tmp_path: Path) -> None:
     assert verifier.verify(token) is verifier.verify(token), "the second time from memory"
     clock.advance(600 + ACCESS_TOKEN_SKEW_S)
     assert verifier.verify(token) is None
-
-
-async def test_groups_may_be_words_of_a_text(verifier: TokenVerifier) -> None:
-    identity = verifier.verify(_token(groups="eu workers"))
-    assert identity is not None
-    assert identity.principal.groups == {"eu", "workers"}
 
 
 @pytest.mark.slow
@@ -476,22 +501,56 @@ async def test_keys_are_loaded_regularly() -> None:
             await _until_valid(verifier, _token())
 
 
-async def test_unknown_key_loads_the_keys_once() -> None:
-    """A client that sends tokens with random keys does not cause a request for each token."""
+async def _log_in(verifier: TokenVerifier, token: str) -> Identity | None:
+    result = verifier.log_in(token)
+    if not isinstance(result, UnknownKey):
+        return result
+    later: asyncio.Future[Identity | None] = asyncio.get_running_loop().create_future()
+    verifier.wait_for_key(result, later.set_result)
+    return await later
+
+
+@asynccontextmanager
+async def _before_rotation() -> AsyncIterator[tuple[Issuer, TokenVerifier, ManualClock]]:
+    """A running verifier that has just loaded the keys, which lack that of `_token()`."""
     issuer, clock = Issuer(), ManualClock()
     issuer.reply = _key_set(_jwk("RS256", KEYS["RS256"]))
     with serving(issuer.handle) as port:
         verifier = _verifier(f"http://127.0.0.1:{port}/keys", clock)
         await verifier.refresh()
-        issuer.reply = _key_set()
         async with _running(verifier, 3600):
-            for _ in range(100):
-                assert verifier.verify(_token()) is None
-                await checkpoint()
-            assert issuer.requests == 1
-            clock.advance(ISSUER_KEYS_RETRY_S)
-            await _until_valid(verifier, _token())
-            assert issuer.requests == 2
+            yield issuer, verifier, clock
+
+
+async def test_logins_with_a_new_key_share_one_download() -> None:
+    async with _before_rotation() as (issuer, verifier, _):
+        issuer.reply = _key_set()
+        identities = await asyncio.gather(*(_log_in(verifier, _token()) for _ in range(5)))
+        assert [each and each.principal.name for each in identities] == ["planner"] * 5
+        assert issuer.requests == 2
+
+
+async def test_unknown_keys_cause_few_downloads() -> None:
+    """A client that sends tokens with random keys does not cause a request for each token."""
+    async with _before_rotation() as (issuer, verifier, clock):
+        for number in range(30):
+            assert await _log_in(verifier, _token(header={"kid": f"k{number}"})) is None
+        assert issuer.requests == 1 + ISSUER_KEYS_UNKNOWN_MAX
+        issuer.reply = _key_set()
+        clock.advance(ISSUER_KEYS_RETRY_S)
+        assert await _log_in(verifier, _token()) is not None
+
+
+async def test_stray_tokens_block_no_rotation() -> None:
+    async with _before_rotation() as (issuer, verifier, _):
+        for number in range(10):
+            new_key = {"kid": f"k{number}"}
+            assert await _log_in(verifier, _token(header={"kid": "withdrawn"})) is None
+            assert await _log_in(verifier, _token(header=new_key, exp=NOW_S - 3600)) is None
+            assert await _log_in(verifier, _token(header=new_key, iss="other")) is None
+        assert issuer.requests == 2
+        issuer.reply = _key_set()
+        assert await _log_in(verifier, _token()) is not None
 
 
 @pytest.mark.parametrize(

@@ -2,9 +2,23 @@
 
 from __future__ import annotations
 
+from typing import Final
+
+import msgspec
+
 from broker_node.commands.request import Request
 from mq9.errors import error
 from mq9.protocol.replies import success
+from mq9.protocol.requests import decode
+
+
+class AccessGetRequest(msgspec.Struct):
+    """The body of ACCESS.GET. `token` is an access token that the reply explains."""
+
+    token: str = ""
+
+
+_decoder: Final = msgspec.json.Decoder(AccessGetRequest)
 
 
 def handle(request: Request) -> None:
@@ -15,4 +29,24 @@ def handle(request: Request) -> None:
             "FORBIDDEN",
             reason="access control is off; docs/run/access.md explains how to turn it on",
         )
-    request.respond(success(document=policy.text if policy is not None else ""))
+    fields: dict[str, object] = {"document": policy.text if policy is not None else ""}
+    if token := _token_in(request):
+        fields["token"] = _explain(request, token)
+    request.respond(success(**fields))
+
+
+def _token_in(request: Request) -> str:
+    """Earlier releases ignored the body, so a client may send any other."""
+    return decode(_decoder, request.payload).token if b'"token"' in request.payload else ""
+
+
+def _explain(request: Request, token: str) -> dict[str, object]:
+    """Return `user` and `groups` of a valid token, and the `reason` for a refusal or a note."""
+    tokens = request.broker.access.tokens
+    if tokens is None:
+        return {"reason": "the broker has no --oauth-issuer"}
+    identity, reason, _ = tokens.judge(token)
+    if identity is None:
+        return {"reason": reason}
+    name, groups = identity.principal
+    return {"user": name, "groups": sorted(groups), "reason": reason}

@@ -16,6 +16,7 @@ from aiohttp import StreamReader, web
 from broker_node.core.listeners import Arrival, Usage
 from mq9.common.base.clock import Clock
 from mq9.common.config.limits import (
+    ACCESS_TOKEN_CHARS_MAX,
     CONTROL_LINE_BYTES_MAX,
     HEADERS_BYTES_MAX,
     HTTP_CONNECTIONS_MAX,
@@ -23,6 +24,8 @@ from mq9.common.config.limits import (
     HTTP_IDLE_S,
 )
 
+# Authorization is the longest field. Basic authentication encodes the token with base64.
+_FIELD_BYTES_MAX: Final = ACCESS_TOKEN_CHARS_MAX * 4 // 3 + 64
 _START_S: Final = 1.0  # from the arrival of a request until its handler runs, on a busy broker
 _silent: Final = logging.getLogger("mq9.http.parser")
 _silent.disabled = True  # aiohttp would log each malformed line, which can contain credentials
@@ -68,7 +71,7 @@ class HttpConnection(web.RequestHandler):
             logger=_silent,
             access_log=_silent,
             max_line_size=CONTROL_LINE_BYTES_MAX,
-            max_field_size=HEADERS_BYTES_MAX,
+            max_field_size=_FIELD_BYTES_MAX,
             read_bufsize=HEADERS_BYTES_MAX,
             auto_decompress=False,
         )

@@ -15,7 +15,7 @@ from aiohttp import web
 
 from broker_node.core import ServerHost
 from broker_node.core.listeners import ConnectOptions, options_of
-from mq9.access.passwords import PasswordCheck
+from mq9.access.identities import PendingLogin
 from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import Actor, Identity
 from mq9.common.base.shares import network_of
@@ -66,9 +66,9 @@ async def _authenticate(server: ServerHost, request: web.Request) -> Identity:
     result = clients.auth.authenticate(
         _credentials(authorization), "", request.get_extra_info("peercert")
     )
-    if isinstance(result, PasswordCheck):
+    if isinstance(result, PendingLogin):
         results: asyncio.Queue[Identity | None] = asyncio.Queue()
-        broker.access.verify_password(
+        broker.access.finish_login(
             result, network_of(address), results.put_nowait, lambda: request.transport is not None
         )
         result = await results.get()

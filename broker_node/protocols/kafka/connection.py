@@ -41,7 +41,7 @@ from broker_node.protocols.kafka.messages import (
     encode_reply,
     parse_request,
 )
-from mq9.access.passwords import PasswordCheck
+from mq9.access.identities import PendingLogin
 from mq9.access.principal import Identity
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import (
@@ -182,7 +182,7 @@ class Connection:
         result = self._server.auth.authenticate(
             options, "", self._writer.get_extra_info("peercert")
         )
-        if not isinstance(result, PasswordCheck):
+        if not isinstance(result, PendingLogin):
             return result
         verified: asyncio.Future[Identity | None] = asyncio.get_running_loop().create_future()
 
@@ -190,7 +190,7 @@ class Connection:
             if not verified.done():
                 verified.set_result(identity)
 
-        self._server.broker.access.verify_password(
+        self._server.broker.access.finish_login(
             result, self.client.network, on_verified, lambda: not verified.done()
         )
         return await verified

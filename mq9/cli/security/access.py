@@ -19,7 +19,7 @@ from mq9.cli.common import output
 from mq9.cli.common.command import Session, command
 from mq9.cli.common.parameters import Verbs, argument, option
 from mq9.common.config.limits import SECRET_FILE_BYTES_MAX
-from mq9.common.files.text_files import decode_text, lines_of, read_stdin
+from mq9.common.files.text_files import STDIN, bare_token, decode_text, lines_of, read_stdin
 from mq9.errors import Forbidden, Mq9Error, RequestError, error
 
 if TYPE_CHECKING:
@@ -300,7 +300,7 @@ async def add_grant(session: Session, line: GrantLine) -> None:
 
     # The arguments are either quoted grants, or the words of one grant.
     are_quoted = all(" " in word for word in line)
-    texts = line if are_quoted else (" ".join(line),)
+    texts = line if are_quoted else (_joined(line),)
     given_lines = (each for text in texts for each in lines_of(text))
     added = [_parse_grant(each) for each in given_lines if read_line(each).kind]
     if not added:
@@ -310,6 +310,14 @@ async def add_grant(session: Session, line: GrantLine) -> None:
     for each in added:
         _note_if_unknown(each.who, users_in(lines))
         _note_if_mqtt_topic(each.where.decode())
+
+
+def _joined(words: tuple[str, ...]) -> str:
+    """Return the words of one grant as a line. A shell removes the quotes around a group's name."""
+    from mq9.access.principal import word_for  # noqa: PLC0415  # --help does not need it
+
+    who, *rest = words
+    return " ".join((word_for(who), *rest) if rest[:1] in (["may"], ["never"]) else words)
 
 
 @command(grant, "agent")
@@ -322,10 +330,11 @@ async def grant_agent(
 ) -> None:
     """Add and print the least-privilege grants for running an agent."""
     from mq9.access.agent_grants import agent_grants  # noqa: PLC0415  # --help does not need it
+    from mq9.access.principal import word_for  # noqa: PLC0415
 
     if agent is None:
         agent = who.removeprefix("group:")
-    added = agent_grants(who, agent, caller, calls)
+    added = agent_grants(word_for(who), agent, map(word_for, caller), calls)
     lines = await change_document(session, lambda lines: _with_grants(lines, added))
     text = "\n".join(map(str, added))
     output.result({"added": text}, text, as_json=session.json)
@@ -361,7 +370,7 @@ def _with_grants(lines: Lines, added: list[Grant]) -> Lines:
 @command(grant, "remove")
 async def remove_grant(session: Session, line: GrantLine) -> None:
     """Remove a grant."""
-    removed = _parse_grant(" ".join(line))
+    removed = _parse_grant(_joined(line))
 
     def edit(lines: Lines) -> Lines:
         if removed not in grants_in(lines):
@@ -396,29 +405,40 @@ async def list_grants(
 @command(grant, "explain")
 async def explain(
     session: Session,
-    name: UserName,
+    name: Annotated[str, argument("User name, or - to read an access token from standard input.")],
     operation: Annotated[str, argument("send, receive, manage, publish or subscribe.")],
     where: Annotated[str, argument("Address of a mailbox, or a subject.")],
     ip: Annotated[
         str, option(type=_ip_address, help="Client IP address, for grants with a from= condition.")
     ] = "127.0.0.1",
+    group: Annotated[
+        tuple[str, ...], option(help="A group that the user's access token has; can be repeated.")
+    ] = (),
 ) -> None:
     """Show the ACL line that allows or denies a user's operation."""
     from mq9.access.policy import Policy  # noqa: PLC0415  # --help needs none of these
+    from mq9.access.principal import word_for  # noqa: PLC0415
     from mq9.common.base.clock import SystemClock  # noqa: PLC0415
     from mq9.protocol.address import split_token  # noqa: PLC0415
 
     address, token = split_token(where.encode())
-    _parse_grant(f"{name} may {operation} {address.decode()}")  # This finds typing errors.
+    _parse_grant(
+        f"{word_for(name)} may {operation} {address.decode()}"
+    )  # This finds typing errors.
     is_subject = operation in ("publish", "subscribe")
     clusters = None if is_subject else await read_names(session, address)
     if clusters:
         address = clusters.in_grants(address.removesuffix(b"@" + clusters.own))
     policy = Policy("\n".join(await read_lines(session)))
     users = policy.identities.users()
-    _note_if_unknown(name, users)
+    if name == STDIN:
+        principal = await _principal_of_token(session)
+    else:
+        principal = _principal(name, users)
+        if not group:
+            _note_if_unknown(name, users)
     decision = policy.grants.decide(
-        _principal(name, users),
+        principal._replace(groups=principal.groups.union(group)),
         operation,
         address,
         address=ip,
@@ -435,6 +455,26 @@ async def explain(
         "\n".join(rows),
         as_json=session.json,
     )
+
+
+async def _principal_of_token(session: Session) -> Principal:
+    """Let the broker read the access token on standard input. Raises FORBIDDEN with its reason."""
+    from mq9.access.principal import WORD_PREFIX, Principal  # noqa: PLC0415  # not for --help
+
+    token = bare_token(decode_text(read_stdin(SECRET_FILE_BYTES_MAX)).strip())
+    if not token:
+        raise click.UsageError("standard input has no access token")
+    async with session.client() as client:
+        verdict = (await client.command("ACCESS.GET", fields={"token": token})).get("token")
+    if verdict is None:
+        raise error("INVALID_REQUEST", reason="only brokers from release 0.11 on explain a token")
+    if "user" not in verdict:
+        raise error("FORBIDDEN", reason=f"the access token is not valid: {verdict['reason']}")
+    groups = [each for each in verdict["groups"] if not each.startswith(WORD_PREFIX)]
+    output.note(f"The token names the user {verdict['user']}, with the groups {groups}.")
+    if verdict["reason"]:
+        output.note(f"It is valid, but {verdict['reason']}.")
+    return Principal(verdict["user"], frozenset(verdict["groups"]))
 
 
 @command(grant, "convert")
@@ -480,9 +520,9 @@ def grants_in(lines: Lines) -> list[Grant]:
 
 def _principal(name: str, users: Users) -> Principal:
     """Return the user with this name, or a principal without groups if there is none."""
-    from mq9.access.principal import Principal  # noqa: PLC0415  # --help does not need it
+    from mq9.access.principal import Principal, grantee_in  # noqa: PLC0415  # not for --help
 
-    return next((each for each in users if each.name == name), Principal(name))
+    return next((each for each in users if each.name == name), Principal(grantee_in(name)))
 
 
 def _note_if_mqtt_topic(where: str) -> None:

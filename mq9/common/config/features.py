@@ -206,6 +206,8 @@ begins.
       would drop.
 12. ANSWER_RECORDS: a task records who has answered, and a question names who may. Brokers of level
       11 would drop both, and accept the answer of anybody.
+    QUOTED_GROUPS: the access document can name a group in quotes. Brokers of level 11 would reject
+      the document, or take the quotes for a part of the name.
 """
 
 from __future__ import annotations
@@ -326,3 +328,4 @@ PATTERN_PAGES: Final = 11
 MEMORY_SIZES: Final = 11
 DECLARATIONS: Final = 11
 ANSWER_RECORDS: Final = 12
+QUOTED_GROUPS: Final = 12

@@ -20,7 +20,7 @@ from mq9.common.config.bounds import internal_bound
 #: same as nats-server; a longer line is an attack or a bug
 CONTROL_LINE_BYTES_MAX: Final = 4096
 # the longest access token, and 4 KiB for the other options
-CONNECT_BYTES_MAX: Final = 12 * 1024
+CONNECT_BYTES_MAX: Final = 28 * 1024
 #: of a command, whose headers the broker parses; core messages may have more
 HEADERS_BYTES_MAX: Final = 16 * 1024
 #: the default of nats-server; INFO announces it to clients
@@ -131,9 +131,9 @@ PASSWORD_HASH_PASSES: Final = 2
 PASSWORD_CHECKS_MAX: Final = 2
 # each of these connections waits for one
 PASSWORD_CHECKS_WAITING_MAX: Final = PREAUTH_CONNECTIONS_MAX
-#: tokens with many groups have a few kB; web servers accept as much in one header
-ACCESS_TOKEN_CHARS_MAX: Final = 8 * 1024
-# verified tokens, about 0.5 kB each; a reconnecting client sends the same one
+#: Entra ID issues up to 200 groups: 12 kB with their ids, and 24 kB with names of 80 characters
+ACCESS_TOKEN_CHARS_MAX: Final = 24 * 1024
+# verified tokens, of 0.5 kB and 0.1 kB for each group; a reconnecting client sends the same one
 ACCESS_TOKENS_REMEMBERED_MAX: Final = 16_384
 #: difference between the clocks of the issuer and of the broker
 ACCESS_TOKEN_SKEW_S: Final = 30.0
@@ -146,8 +146,10 @@ ISSUER_KEYS_BYTES_MAX: Final = 256 * 1024
 ISSUER_KEYS_TIMEOUT_S: Final = 5.0
 # time between two downloads; a key that the issuer withdraws stays valid this long
 ISSUER_KEYS_REFRESH_S: Final = 300.0
-# the same if a token names an unknown key, so that clients cannot cause many requests
+# the same after a failure, or for one unknown key, so that clients cannot cause many requests
 ISSUER_KEYS_RETRY_S: Final = 10.0
+# different unknown keys that cause a download in that time: a stray token blocks no rotation
+ISSUER_KEYS_UNKNOWN_MAX: Final = 3
 # how often a broker looks whether the mailbox of a stopped agent still exists
 HELD_NAME_CHECK_S: Final = 3600
 # each may need a request to another broker
@@ -1344,7 +1346,7 @@ KAFKA_GAP_S: Final = 60.0
 # whose beginning a broker knows, about 300 B each; a forgotten one lasts longer
 KAFKA_GAPS_MAX: Final = 16_384
 # the same before authentication: the longest access token, as in CONNECT
-KAFKA_LOGIN_BYTES_MAX: Final = 12 * 1024
+KAFKA_LOGIN_BYTES_MAX: Final = CONNECT_BYTES_MAX
 # from the connect until the client has authenticated, which takes four round trips with TLS
 KAFKA_LOGIN_S: Final = 10.0
 #: the broker closes a silent connection; same as Kafka, and clients connect again
@@ -1390,7 +1392,7 @@ HTTP_REQUESTS_MAX: Final = 1536
 #: for headers, a body, a wait or a reply; as in nginx, and above the 60 s of many load balancers
 HTTP_IDLE_S: Final = 75.0
 # headers that may arrive slowly: those of a message, and the longest access token
-HTTP_HEAD_BYTES_MAX: Final = 32 * 1024
+HTTP_HEAD_BYTES_MAX: Final = 56 * 1024
 # of the memory: bodies and replies of all requests; above it, large ones are refused
 HTTP_MEMORY_SHARE: Final = 0.05
 # a silent stream gets a comment, so that proxies keep it; as the HTML standard advises

@@ -292,7 +292,13 @@ class Settings:
     oauth_name_claim: str = setting(
         "sub", "Claim with the user name. Users must not be able to choose its value."
     )
-    oauth_groups_claim: str = setting("", "Claim with the user's groups; empty: no groups.")
+    oauth_groups_claim: str = setting(
+        "", "Claim with the user's groups, such as `groups` or `realm_access.roles`; empty: none."
+    )
+    oauth_split_groups: bool = setting(
+        False,
+        "Read each word of a text in --oauth-groups-claim as a group, as for `scope` and `scp`.",
+    )
     open: bool = setting(False, "Allow unauthenticated clients on addresses other than localhost.")
     tls_cert: str = setting("", "Certificate file (PEM); turns TLS on, with --tls-key.")
     tls_key: str = setting("", "Private key file (PEM) of --tls-cert.")
