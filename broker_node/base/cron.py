@@ -23,11 +23,11 @@ from difflib import get_close_matches
 from functools import cache
 from importlib.resources import files
 from typing import Final
-from zoneinfo import ZoneInfo
 
 from cronsim import CronSimError
 
 from broker_node.base.cron_calendar import YEARS, Calendar, is_extended
+from mq9.common.base.time_zones import time_zone
 from mq9.common.config.limits import CRON_CHARS_MAX
 from mq9.errors import Mq9Error, error
 
@@ -81,7 +81,7 @@ class Cron:
 
     def __init__(self, expression: str, zone: str) -> None:
         self._expression = expression
-        self._zone = ZoneInfo(zone)
+        self._zone = time_zone(zone)
         minutes = expression.split()[1]
         self._has_rhythm = (
             "*" in minutes or "/" in minutes or len(Calendar(expression, _SOME_DAY).hours) == 24

@@ -5,7 +5,6 @@ from __future__ import annotations
 from datetime import datetime
 from functools import partial
 from typing import Final, get_args
-from zoneinfo import ZoneInfo
 
 import msgspec
 from msgspec.structs import replace
@@ -27,6 +26,7 @@ from broker_node.features.schedules.requests import describe, find_mailbox, next
 from broker_node.features.schedules.schedules import Schedules
 from broker_node.features.schedules.store import Missed, Schedule, ScheduledMessage, Times
 from mq9.common.base.clock import Clock
+from mq9.common.base.time_zones import time_zone
 from mq9.common.config.features import COUNTED_USERS, QUARTZ_DAYS, SCHEDULE_OVERLAP
 from mq9.common.config.limits import (
     HEADERS_BYTES_MAX,
@@ -217,7 +217,7 @@ def _upcoming(schedule: Schedule, clock: Clock) -> list[str]:
     time_ms = next_ms(schedule, clock)
     texts: list[str] = []
     while time_ms:
-        texts.append(datetime.fromtimestamp(time_ms // 1000, ZoneInfo(times.zone)).isoformat())
+        texts.append(datetime.fromtimestamp(time_ms // 1000, time_zone(times.zone)).isoformat())
         if len(texts) == _UPCOMING:
             break
         time_ms = times.after(time_ms, time_ms)

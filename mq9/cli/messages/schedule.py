@@ -218,7 +218,8 @@ async def _set_paused(session: MailboxSession, address: str, name: str, *, is_pa
 def _parse_at(text: str, zone: str | None) -> float:
     """Return --at in seconds since 1970. A time without an offset is in `zone`, or else local."""
     from datetime import datetime  # noqa: PLC0415  # --help does not need it
-    from zoneinfo import ZoneInfo  # noqa: PLC0415  # the same
+
+    from mq9.common.base.time_zones import time_zone  # noqa: PLC0415  # the same
 
     # `time` would read a duration as a time in the past.
     is_duration = text.strip()[-1:].lower() in tuple("smhdw")
@@ -236,7 +237,7 @@ def _parse_at(text: str, zone: str | None) -> float:
     if moment.tzinfo is not None:
         return seconds
     try:
-        return moment.replace(tzinfo=ZoneInfo(zone)).timestamp()
+        return moment.replace(tzinfo=time_zone(zone)).timestamp()
     except (KeyError, ValueError, OSError):
         raise click.UsageError(
             f"unknown zone {zone!r}: use a name such as Europe/Berlin, "

@@ -1,0 +1,45 @@
+"""A schedule follows the newer of two time zone databases."""
+
+from __future__ import annotations
+
+import zoneinfo
+from datetime import datetime, timedelta
+from importlib.resources import files
+
+import pytest
+
+from mq9.common.base.time_zones import time_zone
+
+# The system of the test claims that Berlin has the time of Tokyo.
+SYSTEM, PACKAGE = timedelta(hours=9), timedelta(hours=1)
+
+
+def use_system_zones(folders):
+    zoneinfo.reset_tzpath(folders)
+    zoneinfo.ZoneInfo.clear_cache(only_keys=["Europe/Berlin"])
+    time_zone.cache_clear()
+
+
+@pytest.fixture
+def system(tmp_path):
+    (tmp_path / "Europe").mkdir()
+    tokyo = files("tzdata.zoneinfo").joinpath("Asia/Tokyo").read_bytes()
+    (tmp_path / "Europe/Berlin").write_bytes(tokyo)
+    use_system_zones([str(tmp_path)])
+    yield tmp_path
+    use_system_zones(None)
+
+
+@pytest.mark.parametrize(
+    ("file", "first_line", "offset"),
+    [
+        ("tzdata.zi", "# version 2020a", PACKAGE),
+        ("tzdata.zi", "# version unknown", PACKAGE),
+        ("README", "no version", PACKAGE),
+        ("tzdata.zi", "# version 2999a-rearguard", SYSTEM),
+        ("+VERSION", "2999a", SYSTEM),
+    ],
+)
+def test_newer_rules_count(system, file, first_line, offset):
+    (system / file).write_text(f"{first_line}\n")
+    assert datetime(2028, 1, 15, tzinfo=time_zone("Europe/Berlin")).utcoffset() == offset
