@@ -140,7 +140,7 @@ def test_token_that_the_server_finds_too_long_is_named(
     server: ServerProcess, tmp_path: Path
 ) -> None:
     path = tmp_path / "token"
-    path.write_text("x" * 20_000)
+    path.write_text("x" * 40_000)
     done = _run_with_input(server.url, f"mailbox ls --token-file {path}", path)
     assert f"the credentials in {path} may be too long" in done.stderr
 

@@ -154,3 +154,7 @@ def test_export_and_import_copy_all_messages(cli: Cli, box: str) -> None:
         message["expires_at"] = message["expires_at"] > 0
     assert old == new
     assert new[-1]["headers"] == {"mq9-type": "json"}
+
+
+def test_empty_list_names_the_option_for_private_mailboxes(cli: Cli, box: str) -> None:
+    assert "--all" in cli.ok("mailbox", "ls", box).err

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 from itertools import islice
 from pathlib import Path
@@ -19,6 +20,32 @@ def _shout(text: str) -> str:
     if text == "no":
         raise mq9.TaskFailed("not this one")
     return f"{text.upper()}\n!"
+
+
+RECORDS = [{"order": 1, "items": ["tea"]}, {"order": 2}]
+
+
+@pytest.mark.parametrize(
+    ("text", "line"),
+    [
+        (json.dumps(RECORDS, indent=2), 1),
+        ("\ufeff" + json.dumps(RECORDS, indent=2).replace("\n", "\r\n"), 1),
+        (json.dumps(RECORDS[0]) + "\n" + json.dumps(RECORDS[1], indent=2), 2),
+    ],
+    ids=["array", "from Windows", "objects"],
+)
+def test_json_with_several_lines_is_not_cut_into_tasks(offline: Cli, text: str, line: int) -> None:
+    done = offline("task", "submit-many", "box", stdin=text)
+    assert done.code == 2
+    assert f"line {line} of standard input begins a JSON value" in done.err
+
+
+def test_lines_that_resemble_json_stay_tasks(cli: Cli, box: str) -> None:
+    def count(text: str, *options: str) -> int:
+        return cli.ok("task", "submit-many", box, "--json", *options, stdin=text).json["count"]
+
+    assert count('{"order": 1}\n[2]\n[urgent] call Ann\n') == 3
+    assert count("[\n1\n]\n", "--type", "text") == 3
 
 
 def test_file_becomes_a_group(

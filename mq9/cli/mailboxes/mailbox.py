@@ -264,7 +264,7 @@ async def ls(
         for each in mailboxes
     ]
     output.table(("ADDRESS", "MESSAGES", "SIZE", "EXPIRES", "DESCRIPTION"), rows)
-    if not (mailboxes or all_) and sys.stderr.isatty():
+    if not (mailboxes or all_):
         output.note("no public mailbox was found; with --all, an operator also sees the others")
 
 

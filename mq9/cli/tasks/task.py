@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import click
 
 from mq9.cli.common import output
-from mq9.cli.common.arguments import Type, duration, read_payload, read_value, typed
+from mq9.cli.common.arguments import Type, duration, read_payload, read_value
 from mq9.cli.common.bulk import Bulk
 from mq9.cli.common.capability import (
     AgentTags,
@@ -54,6 +54,7 @@ from mq9.cli.messages.send import (
     work_options,
 )
 from mq9.cli.tasks import task_repair, task_replay, task_search, task_show, task_stream, task_watch
+from mq9.cli.tasks.input_lines import read_inputs
 from mq9.cli.tasks.task_pause import PAUSED, waiting_text
 from mq9.cli.tasks.task_search import SearchSession, addresses_of
 from mq9.cli.tasks.task_show import questions_in, tree_of
@@ -71,9 +72,7 @@ from mq9.cli.tasks.task_values import (
 )
 from mq9.cli.tasks.task_watch import Save, Wait, wait_for_result
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.limits import INPUT_BYTES_MAX
-from mq9.common.files.text_files import decode_text, lines_of, read_stdin, read_text
-from mq9.errors import NotFound, TaskChanged, error
+from mq9.errors import NotFound, TaskChanged
 from mq9.protocol.task_states import ASKING
 
 if TYPE_CHECKING:
@@ -228,7 +227,7 @@ async def submit_many(
         wait_for_offline=wait_for_offline,
     )
     address = choice.recipient(address, is_capability=capability)
-    values = _read_lines(file, type_)
+    values = read_inputs(file, type_)
     options = work_options(fair_key, attempt_timeout, max_deliver, retry_delay)
     options |= {
         "priority": priority,
@@ -242,36 +241,6 @@ async def submit_many(
     async with session.client() as client:
         group = await client.submit_many(address, values, **options)
     output.result({"id": group.id, "count": len(values)}, group.id, as_json=session.json)
-
-
-def _read_lines(file: str, kind: str | None) -> list[Any]:
-    """Return one payload for each line of a file, except for empty lines at its end.
-
-    A blank line is a text, but no JSON value: with that type, it is skipped wherever it is.
-    """
-    name = "standard input" if file == "-" else file
-    if file == "-" and sys.stdin.isatty():
-        output.note("reading one input from each line of the terminal; press Ctrl-D at the end")
-    try:
-        if file == "-":
-            lines = list(lines_of(decode_text(read_stdin(INPUT_BYTES_MAX))))
-        else:
-            lines = list(lines_of(read_text(file, INPUT_BYTES_MAX)))
-    except ValueError as failure:
-        raise error("INVALID_REQUEST", reason=f"cannot read {name}: {failure}") from None
-    while lines and not lines[-1]:
-        lines.pop()
-    values = []
-    for number, line in enumerate(lines, 1):
-        if kind == "json" and not line.strip():
-            continue
-        try:
-            values.append(typed(line.encode(), kind))
-        except click.UsageError as failure:
-            raise click.UsageError(f"line {number} of {name}: {failure.message}") from None
-    if not values:
-        raise error("INVALID_REQUEST", reason=f"{name} has no lines")
-    return values
 
 
 @command(app, "ls")
