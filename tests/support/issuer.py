@@ -35,7 +35,7 @@ class Issuer:
         )
         self._file.write_text(json.dumps({"keys": [{**public, "kid": str(self._keys)}]}))
 
-    def token(self, subject: str, valid_s: float = 600) -> str:
+    def token(self, subject: str, valid_s: float = 600, **further: Any) -> str:
         """A token that the broker accepts for this time."""
         claims = {
             "iss": self.settings["oauth_issuer"],
@@ -43,4 +43,4 @@ class Issuer:
             "sub": subject,
             "exp": time.time() + valid_s - ACCESS_TOKEN_SKEW_S,
         }
-        return jwt.encode(claims, self._key, "ES256", headers={"kid": str(self._keys)})
+        return jwt.encode(claims | further, self._key, "ES256", headers={"kid": str(self._keys)})
