@@ -40,7 +40,7 @@ from mq9.errors import RETRY_AFTER, Forbidden, Mq9Error, error
 from mq9.protocol.address import public_address, split_token
 from mq9.protocol.agent_names import hashed_address
 from mq9.protocol.priority import NAMES, WORDS, tier_of
-from mq9.protocol.requests import create_decoder, decode, sends_decoder
+from mq9.protocol.requests import create_decoder, decode, sends_decoder, task_list_decoder
 
 # For a tenant, these commands return only the mailboxes with its prefix.
 _LISTING_COMMANDS: Final = ("MAILBOX.LS", "MAILBOX.WATCH", "TASK.FIND")
@@ -132,6 +132,8 @@ def _check_command(request: Request, access: ClientAccess) -> None:
     command = request.command
     if command.permission is None:
         return
+    if command.name == "TASK.FIND" and _is_for_answerable(request):
+        return  # The search checks the grant `send` for each mailbox, and needs no other one.
     if command.scope is Scope.IN_BODY:
         _check_create(request, access)
     elif command.scope is Scope.BROKER and command.grant_object == AGENTS:
@@ -140,6 +142,14 @@ def _check_command(request: Request, access: ClientAccess) -> None:
         access.check(Permission.RECEIVE, f"{request.prefix}>".encode())
     else:
         _check_object(request, access, command.permission)
+
+
+def _is_for_answerable(request: Request) -> bool:
+    """Return whether a valid body of TASK.FIND asks for the questions of its client."""
+    try:
+        return bool(decode(task_list_decoder, request.payload).answerable)
+    except Mq9Error:
+        return False
 
 
 def _check_object(request: Request, access: ClientAccess, needed: Permission) -> None:

@@ -37,6 +37,7 @@ from broker_node.mailbox.audit_log import AuditEvent, trace_id_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.delivery import NO_CONNECTION
 from broker_node.mailbox.recorded_replies import Execution
+from broker_node.mailbox.tasks.approvals import CLAIM_HEADER, claim_in_body, is_claim
 from broker_node.partitions.partition import Partition
 from broker_node.partitions.partition_part import Parts
 from broker_node.pubsub.client import Client
@@ -58,7 +59,7 @@ from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import parse_send_headers, value
 from mq9.protocol.message import Fetched
-from mq9.protocol.options import NO_OPTIONS
+from mq9.protocol.options import NO_OPTIONS, is_task_id
 from mq9.protocol.priority import WORDS
 from mq9.protocol.replies import OK, stream_parts
 from mq9.protocol.request_ids import REQUEST_ID
@@ -605,7 +606,23 @@ class Request:
         event = AuditEvent(self.client.actor, command.name, target, len(self.payload))
         if self.header:
             event.trace_id = trace_id_in(self.header)
+        if command.name in ("TASK.ANSWER", "MSG.SEND", "AGENT.SEND"):
+            self._name_answer(event)
         return event
+
+    def _name_answer(self, event: AuditEvent) -> None:
+        """If the request can answer a question, add its task and its claim.
+
+        This does not wait for the handler, so that the log also has them for a refused request.
+        """
+        if self.command.name == "TASK.ANSWER":
+            task, claim = self.argument.rpartition(b".")[2], claim_in_body(self.payload)
+        else:
+            task = value(self.header, "mq9-task")
+            claim = value(self.header, CLAIM_HEADER).decode(errors="replace")
+        if is_task_id(task):
+            event.set_task(task)
+            event.on_behalf_of = claim if is_claim(claim) else ""
 
     def _agent_name(self) -> bytes:
         try:

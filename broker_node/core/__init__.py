@@ -108,6 +108,12 @@ from broker_node.mailbox.reports.listing import Page as ListPage
 from broker_node.mailbox.reports.waiting import Obstacle
 from broker_node.mailbox.tasks.copies import begin_sweep
 from broker_node.mailbox.tasks.labels import identity_of
+from broker_node.mailbox.tasks.new_questions import (
+    NewQuestion,
+    has_new_questions,
+    mark_announced,
+    next_new_question,
+)
 from broker_node.mailbox.tasks.notes import (
     Cancel,
     Dismiss,
@@ -295,6 +301,7 @@ __all__ = [  # noqa: RUF022  # by topic
     "Erase",
     "Lost",
     "NewEntry",
+    "NewQuestion",
     "Node",
     "Probe",
     "RemoteHistory",
@@ -302,6 +309,9 @@ __all__ = [  # noqa: RUF022  # by topic
     "Task",
     "TaskOpening",
     "TaskScreening",
+    "has_new_questions",
+    "mark_announced",
+    "next_new_question",
     "admit_with_objects",
     "begin_sweep",
     "decode_note",

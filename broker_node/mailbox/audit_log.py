@@ -83,6 +83,7 @@ class AuditEvent(msgspec.Struct, array_like=True, gc=False):
     detail: str = ""
     time_ms: int = 0
     task_digest: bytes = b""
+    on_behalf_of: str = ""  # the person for whom the user claims to answer a question
 
     def set_task(self, task_id: bytes) -> None:
         """Name a task by a digest, because its id is a permission."""
@@ -622,6 +623,7 @@ def _record(offset: int, event: AuditEvent) -> AuditRecord:
     fields = {
         "time": moment.isoformat(timespec="milliseconds"),
         "user": actor.name,
+        "on_behalf_of": event.on_behalf_of,
         "method": actor.method,
         "address": actor.address,
         "command": event.command,

@@ -347,6 +347,10 @@ class Partition:
             return describe(mailbox, self.groups, self.clock, for_owner=False)
         return summarize(mailbox)
 
+    def wakes_worker(self, mailbox: Mailbox) -> bool:
+        """Return whether any part starts a worker when this mailbox has work."""
+        return any(part.wakes_worker(mailbox) for part in self._attached)
+
     def obstacle_of(self, mailbox: Mailbox) -> Obstacle | None:
         """Return the first reason of any part why it cannot wake a worker for this mailbox."""
         for part in self._attached:

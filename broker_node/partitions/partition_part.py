@@ -55,6 +55,10 @@ class PartitionPart:
         Such a row is a timer that survives a restart.
         """
 
+    def wakes_worker(self, mailbox: Mailbox) -> bool:
+        """Return whether a message for this mailbox makes the part start a worker."""
+        return False
+
     def obstacle_of(self, mailbox: Mailbox) -> Obstacle | None:
         """Return why the part cannot wake a worker for this mailbox, if that is its job."""
         return None

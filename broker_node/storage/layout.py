@@ -141,6 +141,7 @@ class TaskRow(IntEnum):
     NODE = 7
     HELD_INPUT = 8
     ANSWER = 9
+    DESCENDANT_ANSWER = 10
 
 
 class TaskGroupRow(IntEnum):
@@ -180,6 +181,8 @@ class StepRow(IntEnum):
     OPEN_TURNS = 20  # see mailbox/tasks/turn_queue.py
     FORMER_SETTINGS = 22  # of a slot, like PIN: see mailbox/former_settings.py
     REPLY = 23  # of a slot too: see mailbox/recorded_replies.py
+    ASKING = 24  # this kind and the next: see mailbox/tasks/question_index.py
+    NEW_QUESTIONS = 25
 
 
 class Direction(IntEnum):

@@ -69,6 +69,7 @@ _TECHNICAL_LINES: Final = lines(
     "mq9-session",
     "mq9-alternatives",
     "mq9-sealed",
+    "mq9-answered",  # Only a broker writes it, and the name of a user can be a mail address.
     "nats-msg-id",
     "traceparent",
     "tracestate",

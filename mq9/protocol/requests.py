@@ -300,6 +300,7 @@ class TaskListRequest(TaskFilter, forbid_unknown_fields=False):
     why: bool | None = None
     limit: int | None = None
     after: str | None = None
+    answerable: bool | None = None  # only tasks with questions that the client may answer
 
 
 class TaskCountRequest(msgspec.Struct, forbid_unknown_fields=True):

@@ -110,7 +110,9 @@ def handle(request: Request) -> None:
         payload = msgspec.json.encode(
             TaskAnswerRequest(body.answer, question_id, body.on_behalf_of)
         )
-    answer = Answer(address, task_id, header, payload, node_id != OWN_NODE, request.author)
+    answer = Answer(
+        address, task_id, header, payload, node_id != OWN_NODE, request.author, request.actor
+    )
     done = partial(_on_answered, request, task, answer)
 
     def send() -> None:

@@ -2,6 +2,8 @@
 
 One request gets a page of mailboxes, as MAILBOX.LS does. It then runs TASK.LIST for one of them
 after the other, with the rights of its client, until the reply is full.
+
+With `answerable`, every user can search, but only the mailboxes to which it may send.
 """
 
 from __future__ import annotations
@@ -12,15 +14,16 @@ from typing import Any, Final
 
 import msgspec
 
+from broker_node.access.control import Need
 from broker_node.commands.cursors import decode_cursor, encode_cursor
 from broker_node.commands.gate import authorize
 from broker_node.commands.handlers.mailbox_ls import check_search, may_list
-from broker_node.commands.handlers.task_list import has_newer_filter, page_limit
+from broker_node.commands.handlers.task_list import check_answerable, has_newer_filter, page_limit
 from broker_node.commands.request import Request
 from broker_node.mailbox.reports.listing import MailboxFilter, Page
 from broker_node.mailbox.reports.task_search import check_warnings, parse_states
 from mq9.common.config.features import TASK_LABELS
-from mq9.common.config.limits import TASK_FIND_MAILBOXES
+from mq9.common.config.limits import TASK_FIND_MAILBOXES, TREE_PAGE_BYTES
 from mq9.common.files.exact_json import verbatim
 from mq9.errors import Mq9Error, error
 from mq9.protocol.replies import success
@@ -52,13 +55,18 @@ def handle(request: Request) -> None:
 
     A page can be empty although more follow.
     """
-    check_search(request)
     body = decode(_decoder, request.payload)
+    if body.answerable:
+        check_answerable(request, body)
+    else:
+        check_search(request)
     cursor = decode_cursor(body.after, _Cursor())
     if has_newer_filter(body) and request.broker.feature_level < TASK_LABELS:
         raise error("UNAVAILABLE", reason="these filters need the newest release on all brokers")
     check_warnings(body, request.broker.feature_level)
-    search = MailboxFilter(is_of_all=True, task_states=parse_states(body.state))
+    search = MailboxFilter(
+        is_of_all=True, task_states=parse_states(body.state), has_questions=bool(body.answerable)
+    )
     page = Page(
         after=cursor.page,
         prefix=request.prefix.encode(),
@@ -80,6 +88,7 @@ class _Finder:
         self._tasks: list[dict[str, Any]] = []
         self._mailboxes: list[dict[str, Any]] = []
         self._next_page = b""
+        self._size_bytes = 0
 
     def on_mailboxes(
         self, failure: Mq9Error | None, found: list[dict[str, Any]], following: bytes
@@ -98,7 +107,13 @@ class _Finder:
             for field in ("agent", "mail_address")
         )
         is_finished = self._cursor.begun.get(mailbox["id"]) == _FINISHED
-        return has_text and not is_finished and may_list(self._request, mailbox)
+        return has_text and not is_finished and self._may_search(mailbox)
+
+    def _may_search(self, mailbox: dict[str, Any]) -> bool:
+        if not self._body.answerable:
+            return may_list(self._request, mailbox)
+        needs = [Need("send", mailbox["mail_address"].encode())]
+        return self._request.broker.access.refusal(self._request.author, needs) is None
 
     def _list_next(self) -> None:
         if not self._mailboxes:
@@ -109,7 +124,7 @@ class _Finder:
         body = msgspec.json.encode(msgspec.structs.replace(self._body, after=after, limit=limit))
         _ListRequest(
             self._request, mailbox["mail_address"], body, partial(self._on_listed, mailbox)
-        ).run()
+        ).run(is_authorized=bool(self._body.answerable))
 
     def _on_listed(self, mailbox: dict[str, Any], payload: bytes) -> None:
         reply = _replies.decode(payload)
@@ -120,7 +135,9 @@ class _Finder:
         place = {"mail_address": mailbox["mail_address"], "agent": mailbox["agent"]}
         self._tasks += [task | place for task in reply.get("tasks", ())]
         self._cursor.begun[mailbox["id"]] = reply.get("next", _FINISHED)
-        if "next" in reply:  # Every full page has it, so this also ends a full reply.
+        self._size_bytes += len(payload)
+        has_large_questions = self._body.answerable and self._size_bytes >= TREE_PAGE_BYTES
+        if "next" in reply or has_large_questions or len(self._tasks) >= self._limit:
             self._reply(self._cursor)
         else:
             self._list_next()
@@ -142,7 +159,12 @@ class _ListRequest(Request):
         super().__init__(original.broker, original.client, route, original.reply_to, b"", body)
         self._done = done
 
-    def run(self) -> None:
+    def run(self, *, is_authorized: bool) -> None:
+        """`is_authorized` says that another grant than `receive` permits the request."""
+        if is_authorized:
+            self.is_authorized, self.owner_hash = True, None  # The grant replaces the owner token.
+            self.broker.process(self)
+            return
         try:
             authorize(self)
         except Mq9Error as failure:

@@ -207,7 +207,8 @@ def _state_fields(
         fields |= _details(request, mailbox, Task(task, record))
     # Clients learn from this field whether the cluster enforces approvers.
     is_probe = body.answers and request.partition.feature_level >= ANSWER_RECORDS
-    if is_probe or (record.answers and (body.why or body.details)):
+    has_answers = record.answers or record.descendant_answers
+    if is_probe or (has_answers and (body.why or body.details)):
         fields["answers"] = [each.fields() for each in read_answers(mailbox, task)]
     if body.expiry:
         fields["expires_ms"] = _expires_ms(mailbox, record, request.partition.clock)

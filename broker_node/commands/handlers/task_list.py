@@ -9,23 +9,32 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, Final
 
+from broker_node.access.control import Need
 from broker_node.base.scans import Scan
 from broker_node.commands.handlers.task_get import describe_task
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reports.answerable import AnswerableQuestions
 from broker_node.mailbox.reports.task_search import CHUNK_ROWS, TaskSearch
 from broker_node.mailbox.reports.waiting import WaitExplainer
-from broker_node.mailbox.tasks.task_store import Task
+from broker_node.mailbox.tasks.question_index import asking_tasks
+from broker_node.mailbox.tasks.task_store import Task, TaskStore
 from broker_node.partitions.partition import Partition
-from mq9.common.config.limits import INPUT_PREVIEW_CHARS, TASK_LIST_CHUNKS
+from mq9.access.principal import Author
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.features import ANSWER_RECORDS
+from mq9.common.config.limits import INPUT_PREVIEW_CHARS, TASK_LIST_CHUNKS, TREE_PAGE_BYTES
 from mq9.errors import error
 from mq9.protocol.headers import is_sealed, object_in
+from mq9.protocol.options import is_task_id
 from mq9.protocol.replies import success
-from mq9.protocol.requests import TaskListRequest, bounded, decode, task_list_decoder
+from mq9.protocol.requests import TaskFilter, TaskListRequest, bounded, decode, task_list_decoder
 
 _PAGE_DEFAULT: Final = 100
 _PAGE_MAX: Final = 1000
 _ROWS_WITH_REASON: Final = 16  # With `why`, a task counts as this many rows of a scan.
+# One request with `answerable` examines so many tasks that have questions.
+_ASKING_ROWS_MAX: Final = internal_bound("reply.task_list.asking_rows", 1000)
 _UTF8_BYTES_PER_CHAR_MAX: Final = 4
 
 
@@ -37,8 +46,61 @@ def handle(request: Request) -> None:
         after = base64.urlsafe_b64decode(body.after) if body.after else b""
     except (binascii.Error, ValueError):
         raise error("INVALID_REQUEST", reason="after is not a `next` of this command") from None
-    search = TaskSearch(request.partition, mailbox, body, after)
-    request.partition.run_scan(request, mailbox, _list(request, mailbox, body, search))
+    if body.answerable:
+        scan = _list_answerable(request, mailbox, body, _answerable(request, mailbox, body), after)
+    else:
+        scan = _list(request, mailbox, body, TaskSearch(request.partition, mailbox, body, after))
+    request.partition.run_scan(request, mailbox, scan)
+
+
+def check_answerable(request: Request, body: TaskListRequest) -> Author:
+    """Return the user of a request with `answerable`. Raises an Mq9Error if it is not valid."""
+    if request.broker.feature_level < ANSWER_RECORDS:
+        raise error("UNAVAILABLE", reason="answerable needs the newest release on all brokers")
+    others = [name for name in TaskFilter.__struct_fields__ if name != "id"]
+    if any(getattr(body, name) is not None for name in others):
+        raise error("INVALID_REQUEST", reason="answerable permits no other filter than id")
+    if request.author is None:
+        raise error(
+            "FORBIDDEN", reason="answerable needs a user, or the key of `mq9 console --key`"
+        )
+    return request.author
+
+
+def _answerable(request: Request, mailbox: Mailbox, body: TaskListRequest) -> AnswerableQuestions:
+    """Return the client's view of the questions, once their index is complete."""
+    user, access = check_answerable(request, body), request.broker.access
+    if refusal := access.refusal(user, [Need("send", mailbox.address)]):
+        raise error("FORBIDDEN", reason=refusal.reason)
+    if not body.id:
+        request.partition.tasks.backfill.require(mailbox, of_questions=True)
+    known_id = (body.id or "").encode()
+    return AnswerableQuestions(access, request.partition.clock, mailbox, user, known_id)
+
+
+def _list_answerable(
+    request: Request,
+    mailbox: Mailbox,
+    body: TaskListRequest,
+    answerable: AnswerableQuestions,
+    after: bytes,
+) -> Scan:
+    """Reply with the tasks whose questions the client may answer, the oldest task first."""
+    if body.id:
+        rows = [(b"", body.id.encode())] if is_task_id(body.id.encode()) else []
+    else:
+        rows = asking_tasks(mailbox, after, _ASKING_ROWS_MAX)
+    found: list[dict[str, Any]] = []
+    following: dict[str, str] = {}
+    for count, (position, task) in enumerate(rows, 1):
+        record = TaskStore.read_record(mailbox, task)
+        if record is not None and (fields := (yield from answerable.fields_of(task, record))):
+            found.append(describe_task(task, record, request.partition.clock) | fields)
+        is_full = len(found) == page_limit(body) or answerable.size_bytes >= TREE_PAGE_BYTES
+        if position and (is_full or count == _ASKING_ROWS_MAX):
+            following["next"] = base64.urlsafe_b64encode(position).decode()
+            break
+    request.respond(success(tasks=found, **following))
 
 
 def page_limit(body: TaskListRequest) -> int:

@@ -66,7 +66,6 @@ from mq9.protocol.requests import (
 from mq9.protocol.task_states import ASKING, ENDED, WORKER_STATES, TaskState
 
 _STATES: Final = {state.value: state for state in TaskState}
-_WITHHELD_REFUSAL: Final = "the answer does not fit; the content policy withholds the reason"
 
 
 def handle(request: Request) -> None:
@@ -251,7 +250,7 @@ def _screen(screening: TaskScreening, update: TaskUpdate) -> None:
     if update.ask is not None and not screening.permits_schema(update.ask.schema):
         update.ask = replace(update.ask, schema=b"")
     if update.ask is not None and not screening.permits_refusal(update.ask.refusal):
-        update.ask = replace(update.ask, refusal=_WITHHELD_REFUSAL)
+        update.ask = update.ask.without_refusal()
     screening.add_value("event", update.event)
     if link is None:
         screening.add_value("snapshot", update.snapshot)

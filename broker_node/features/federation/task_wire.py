@@ -123,8 +123,9 @@ def checked_node(node: Node) -> Node:
         values += [*ask.choices, ask.default or b"null", ask.sealed or b"null"]
         values.append(ask.schema or b"null")
         size_bytes += len(ask.content) + len(ask.type) + len(ask.sealed) + len(ask.schema)
+        size_bytes += len(ask.refusal) + sum(map(len, ask.approvers)) + len(ask.approvers)
     has_valid_ids = 0 < node.id < _NODE_ID_END and 0 <= node.parent < _NODE_ID_END
-    is_small = size_bytes <= 2 * TASK_EVENT_BYTES_MAX + 3 * QUESTION_FORM_BYTES_MAX
+    is_small = size_bytes <= 2 * TASK_EVENT_BYTES_MAX + 5 * QUESTION_FORM_BYTES_MAX
     if not (has_valid_ids and is_small and all(0 <= each < _COUNT_MAX for each in counts)):
         raise error("INVALID_REQUEST", reason="the state of a subtask is not valid")
     for each in values:

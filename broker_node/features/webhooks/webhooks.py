@@ -11,6 +11,8 @@ Each webhook is in one of four states:
               regularly while workers are busy
     calling   the call waits for its turn, or runs (calls.py). Its end starts the timer
     stopped   its author lacks a right, whose return starts the timer
+
+Each examination also wakes the `Announcer` of a webhook for questions, which has its own calls.
 """
 
 from __future__ import annotations
@@ -19,10 +21,9 @@ import logging
 import secrets
 from collections import Counter
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -48,9 +49,16 @@ from broker_node.core import (
     verified_payload,
     with_checksum,
 )
+from broker_node.features.webhooks.announcer import Announcer, Subscriber
 from broker_node.features.webhooks.calls import WebhookCall, WebhookCalls
-from broker_node.features.webhooks.signature import new_key, secret_of, signed_headers
-from mq9.access.principal import Author
+from broker_node.features.webhooks.model import (
+    DEFAULT_EVENTS,
+    QUESTION_ASKED,
+    WORK_WAITING,
+    Event,
+    Webhook,
+)
+from broker_node.features.webhooks.signature import new_key, secret_of
 from mq9.common.base.backoff import next_pause
 from mq9.common.base.clock import shown_ms
 from mq9.common.config.bounds import internal_bound
@@ -68,7 +76,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("mq9.webhooks")
 
 CALLS: Final = Activity("webhook")
-EVENT_TYPE: Final = "mailbox.work_waiting"
 # The time from a commit to the examination. The messages of this time cause one call, or a worker
 # takes them.
 SETTLE_S: Final = 0.1
@@ -81,34 +88,10 @@ _LOADED_TOGETHER: Final = internal_bound("webhooks.loaded_together", 100)
 _GROUPS_NAMED: Final = 20  # in one call
 # A pause is up to this share longer, so that the calls of many mailboxes spread.
 _JITTER: Final = 0.1
-
-
-class Webhook(msgspec.Struct, array_like=True):
-    """A WEBHOOK row. Stored as a msgpack array: append fields with defaults."""
-
-    url: str
-    key: bytes  # of the signature
-    account: str  # the user or network that has set the webhook
-    author: Author | None  # the same client, whose grant each call needs; None: no access control
-    is_by_owner: bool  # it had the owner token
-    calls: int = 0
-    failures: int = 0
-    last_ms: int = 0  # when the last call ended
-    problem: str = ""  # why it failed
-    is_gone: bool = False  # the receiver wants no more calls
-
-    def has_same_receiver(self, other: Webhook) -> bool:
-        return self.url == other.url and self.key == other.key
+_NO_WORK: Final = WaitingWork({}, has_workers=False)
 
 
 _webhooks: Final = msgspec.msgpack.Decoder(Webhook)
-
-
-class _Event(NamedTuple):
-    """What a call says. The attempts for the same work repeat it until one succeeds."""
-
-    id: str
-    body: bytes
 
 
 @dataclass(slots=True, eq=False)
@@ -125,7 +108,8 @@ class _Watch:
     pause_s: float = 0.0  # after the last call, if nothing changes
     repeat_s: float = 0.0  # when this pause ends
     earliest_s: float = 0.0  # no call begins before this time
-    event: _Event | None = None  # of a call that has not succeeded
+    event: Event | None = None  # of a call that has not succeeded
+    announcer: Announcer | None = None
 
     def is_new(self, work: WaitingWork) -> bool:
         """Whether a waiting group has made progress since the last call, or has not waited then."""
@@ -236,6 +220,7 @@ class Webhooks(PartitionPart):
         if watch is None:
             raise error("WEBHOOK_NOT_FOUND")
         webhook = watch.webhook
+        events = {"events": webhook.events, "console_url": webhook.console_url}
         return {
             "url": webhook.url,
             "secret": secret_of(webhook.key),
@@ -243,6 +228,7 @@ class Webhooks(PartitionPart):
             "failures": webhook.failures,
             "last_ms": shown_ms(self._clock, webhook.last_ms),
             "problem": self._mailboxes.stops.reason(CALLS, mailbox.address, "") or webhook.problem,
+            **(events if webhook.events != DEFAULT_EVENTS else {}),
         }
 
     def listed(self, having: str, mailbox: Mailbox) -> object:
@@ -250,8 +236,14 @@ class Webhooks(PartitionPart):
             return None
         return {name: value for name, value in self.describe(mailbox).items() if name != "secret"}
 
+    def wakes_worker(self, mailbox: Mailbox) -> bool:
+        watch = self._watch_of(mailbox.backend, mailbox.id)
+        return watch is not None and WORK_WAITING in watch.webhook.events
+
     def obstacle_of(self, mailbox: Mailbox) -> Obstacle | None:
         """Return why the webhook does not wake the agent of a mailbox, if that is so."""
+        if not self.wakes_worker(mailbox):
+            return None
         if refusal := self._mailboxes.stops.reason(CALLS, mailbox.address, ""):
             return Obstacle(
                 "missing_grant", "the webhook that wakes the agent lacks a grant", refusal
@@ -281,6 +273,7 @@ class Webhooks(PartitionPart):
                 "LIMIT_EXCEEDED",
                 reason=f"{WEBHOOKS_MAX} webhooks on one broker, or the share of one user",
             )
+        webhook.questions_since_ms = self._clock.wall_ms()
         if watch is None:
             webhook.key = webhook.key or new_key()
             watch = _Watch(mailbox.id, backend, webhook)
@@ -298,9 +291,13 @@ class Webhooks(PartitionPart):
         webhook.calls = old.calls
         webhook.failures = old.failures
         webhook.last_ms = old.last_ms
+        if QUESTION_ASKED in old.events:
+            webhook.questions_since_ms = old.questions_since_ms
         # A program can set the same webhook at each start, which must not end the pause.
         if old.problem or not old.has_same_receiver(webhook):
             watch.called_for = watch.event = None
+            if watch.announcer is not None:
+                watch.announcer.end_pause()
             watch.earliest_s = min(watch.earliest_s, self._clock.monotonic_s() + WEBHOOK_GAP_S)
         self._forget(watch.mailbox_id)
         watch.webhook = webhook
@@ -371,6 +368,8 @@ class Webhooks(PartitionPart):
         if found is None:
             return _EXAMINE_WORK
         mailbox, work = found
+        if QUESTION_ASKED in watch.webhook.events:
+            self._wake_announcer(watch, mailbox)
         now_s = self._clock.monotonic_s()
         if work.waiting and watch.due_s(work) <= now_s:
             watch.is_calling = True
@@ -386,8 +385,32 @@ class Webhooks(PartitionPart):
             self._examine_in(watch, max(OBSERVE_S, len(self.calls.observed) * _EXAMINE_S))
         return _EXAMINE_WORK + len(mailbox.groups)
 
+    def _wake_announcer(self, watch: _Watch, mailbox: Mailbox) -> None:
+        if watch.announcer is None:
+            subscriber = Subscriber(
+                partial(self._find_permitted, watch), partial(self._on_announced, watch)
+            )
+            watch.announcer = Announcer(self._mailboxes, self.calls, subscriber)
+        watch.announcer.wake()
+        if mailbox.staged.tasks:  # Their questions are not durable yet.
+            self._examine_in(watch, SETTLE_S)
+
     def _find(self, watch: _Watch) -> tuple[Mailbox, WaitingWork] | None:
-        """The mailbox and its work; None if the webhook must not be called.
+        """The mailbox and the work to call for; None if the webhook must not be called."""
+        found = self._find_permitted(watch)
+        if found is None:
+            return None
+        mailbox, webhook = found
+        if WORK_WAITING not in webhook.events:
+            return mailbox, _NO_WORK
+        try:
+            return mailbox, find_work(self._partition, mailbox)
+        except StorageError as failure:
+            self._report(failure)
+        return None
+
+    def _find_permitted(self, watch: _Watch) -> tuple[Mailbox, Webhook] | None:
+        """The mailbox and its webhook; None if that must not be called.
 
         A loaded mailbox has its timer for delays.
         """
@@ -398,7 +421,7 @@ class Webhooks(PartitionPart):
             if mailbox is None:  # It was removed before the partition opened.
                 self._forget(watch.mailbox_id)
             elif mailbox.expires_ms > self._clock.wall_ms() and self._is_permitted(watch, mailbox):
-                return mailbox, find_work(self._partition, mailbox)
+                return mailbox, watch.webhook
         except StorageError as failure:
             self._report(failure)
         return None
@@ -437,20 +460,17 @@ class Webhooks(PartitionPart):
             watch.event = None
         watch.called_for = work.waiting
         if watch.event is None:
-            watch.event = _Event("msg_" + secrets.token_hex(16), self._body(mailbox, work))
-        call_id, body = watch.event
-        headers = signed_headers(webhook.key, call_id, self._clock.real_ms() // 1000, body)
-        return WebhookCall(webhook.url, headers, body, partial(self._on_called, watch, webhook))
+            watch.event = self._event(mailbox, work)
+        done = partial(self._on_called, watch, webhook)
+        return webhook.call(watch.event, self._clock.real_ms(), done)
 
-    def _body(self, mailbox: Mailbox, work: WaitingWork) -> bytes:
-        now = datetime.fromtimestamp(self._clock.real_ms() / 1000, UTC)
-        timestamp = now.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    def _event(self, mailbox: Mailbox, work: WaitingWork) -> Event:
         groups = sorted(work.waiting.keys() - {NO_GROUP})[:_GROUPS_NAMED]
         data = {
             "mail_address": self._mailboxes.access.shown_address(mailbox.name),
             "groups": groups,
         }
-        return msgspec.json.encode({"type": EVENT_TYPE, "timestamp": timestamp, "data": data})
+        return Event.of(WORK_WAITING, secrets.token_hex(16), self._clock.real_ms(), data)
 
     def _on_called(self, watch: _Watch, called: Webhook, outcome: Outcome) -> None:
         """Handle the end of a call, unless its webhook was removed or replaced meanwhile."""
@@ -462,17 +482,31 @@ class Webhooks(PartitionPart):
             watch.is_calling = False
             self._examine_in(watch, WEBHOOK_GAP_S)
             return
+        self._record(watch, outcome)
+
+        now_s = self._clock.monotonic_s()
+        watch.is_calling = False
+        watch.pause_s = next_pause(watch.pause_s, WEBHOOK_PAUSE_S, WEBHOOK_PAUSE_S_MAX)
+        jitter = _JITTER * secrets.randbelow(1000) / 1000
+        watch.repeat_s = now_s + watch.pause_s * (1 + jitter)
+        if webhook.problem:
+            watch.earliest_s = now_s + max(WEBHOOK_PAUSE_S, outcome.retry_after_s)
+        else:
+            watch.event = None
+            watch.earliest_s = now_s + WEBHOOK_GAP_S
+        self._examine_in(watch, WEBHOOK_GAP_S)
+
+    def _on_announced(self, watch: _Watch, called: Webhook, outcome: Outcome) -> None:
+        is_current = self._watches.get(watch.mailbox_id) is watch
+        if is_current and called.has_same_receiver(watch.webhook):
+            self._record(watch, outcome)
+
+    def _record(self, watch: _Watch, outcome: Outcome) -> None:
+        """Count a call, and store its outcome."""
+        webhook, counters, problem = watch.webhook, self._mailboxes.counters, outcome.problem
         webhook.is_gone = outcome.is_gone
-        problem = outcome.problem
         if webhook.is_gone:
             problem += "; there are no more calls until the webhook is set again"
-        self._end_call(watch, problem, outcome.retry_after_s)
-
-    def _end_call(self, watch: _Watch, problem: str, retry_after_s: float) -> None:
-        """Record the outcome, and begin the pause."""
-        webhook = watch.webhook
-        counters = self._mailboxes.counters
-        now_s = self._clock.monotonic_s()
         if problem and not webhook.problem:
             log.info("the webhook of mailbox id %d fails: %s", watch.mailbox_id, problem)
         webhook.calls += 1
@@ -481,17 +515,6 @@ class Webhooks(PartitionPart):
         webhook.problem = problem
         counters.of_extensions["webhook_calls"] += 1
         counters.of_extensions["webhook_failures"] += bool(problem)
-
-        watch.is_calling = False
-        watch.pause_s = next_pause(watch.pause_s, WEBHOOK_PAUSE_S, WEBHOOK_PAUSE_S_MAX)
-        jitter = _JITTER * secrets.randbelow(1000) / 1000
-        watch.repeat_s = now_s + watch.pause_s * (1 + jitter)
-        if problem:
-            watch.earliest_s = now_s + max(WEBHOOK_PAUSE_S, retry_after_s)
-        else:
-            watch.event = None
-            watch.earliest_s = now_s + WEBHOOK_GAP_S
-        self._examine_in(watch, WEBHOOK_GAP_S)
         # A failed commit would end leases.
         if watch.backend.is_writable and not self._mailboxes.storage_failure:
             self._stage(watch)

@@ -24,6 +24,8 @@ class MailboxFilter(msgspec.Struct, array_like=True):
     rows_left: int = QUERY_SCAN_MAX  # How many rows this broker may still read for the page.
     having: str = ""  # With `is_of_all`: only mailboxes that have this; see having.py.
     pattern: bytes = b""  # A pattern of addresses; see patterns.py.
+    # With all `task_states`: only mailboxes in which a task may have an open question.
+    has_questions: bool = False
 
     def has_text(self, address: bytes) -> bool:
         """Whether the address contains the text."""

@@ -16,7 +16,7 @@ from broker_node.mailbox.tasks.tree import open_questions, question_fields, read
 from mq9.common.base.clock import Clock
 from mq9.common.config.limits import TREE_PAGE_BYTES
 
-_QUESTIONS_MAX: Final = 100  # The limit of one reply. The rest follow when these are answered.
+QUESTIONS_MAX: Final = 100  # The limit of one reply. The rest follow when these are answered.
 
 
 def questions_mark(record: TaskRecord) -> str:
@@ -30,7 +30,7 @@ def oldest_questions(
 ) -> list[msgspec.Raw]:
     """Return the oldest open questions as clients get them. `record` must be durable."""
     questions, size_bytes = [], 0
-    for node_id in islice(open_questions(record), _QUESTIONS_MAX):
+    for node_id in islice(open_questions(record), QUESTIONS_MAX):
         node = read_node(mailbox, task, record, node_id)
         if node is not None and node.question:
             questions.append(msgspec.Raw(msgspec.json.encode(question_fields(node, clock, record))))

@@ -20,6 +20,7 @@ from broker_node.mailbox.reports.description import describe, describing_rows
 from broker_node.mailbox.reports.having import DEAD_LETTERS, look_for
 from broker_node.mailbox.reports.listing import MailboxFilter, Page
 from broker_node.mailbox.reports.patterns import find_matches
+from broker_node.mailbox.tasks.question_index import asking_tasks
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import slot_range, unpack_u64
 from broker_node.storage.records import unpack_state, verified_payload
@@ -100,6 +101,8 @@ def _find_among_all(
                 if mailbox is None or not _is_listed(
                     mailbox, page, search, is_of_hidden=is_of_hidden
                 ):
+                    yield 1
+                    partition.check_open()
                     continue
                 fields = _describe(partition, mailbox, search.having)
                 position = bytes((number,)) + after
@@ -119,6 +122,9 @@ def _find_among_all(
 def _is_listed(mailbox: Mailbox, page: Page, search: MailboxFilter, *, is_of_hidden: bool) -> bool:
     """Check the conditions that need the loaded mailbox. A task's row has no address."""
     if mailbox.definition.is_hidden != is_of_hidden or mailbox.address.startswith(INTERNAL_PREFIX):
+        return False
+    is_index_asked = search.has_questions and mailbox.definition.has_question_index
+    if is_index_asked and not asking_tasks(mailbox, b"", 1):
         return False
     return is_of_hidden or (
         mailbox.address.startswith(page.prefix) and search.has_text(mailbox.address)

@@ -14,7 +14,6 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.delivery import NO_CONNECTION
 from broker_node.mailbox.reading.fetch_batch import responding_polls
 from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.reports.having import look_for
 from broker_node.mailbox.routing.survey import Load
 from broker_node.mailbox.tasks.labels import held_for_ms, identity_of
 from broker_node.mailbox.writing.transfers import ReplyDone
@@ -100,15 +99,10 @@ def _load(writer: MessageWriter, mailbox: Mailbox, query: LoadQuery) -> Load:
         refusal=_refusal(writer, mailbox),
         held_ms=held_ms,
         has_groups=bool(summaries),
-        awaits_webhook=not backlogs and _has_webhook(mailbox),
+        awaits_webhook=not backlogs and writer.mailboxes.events.wakes_worker(mailbox),
         is_watched="" in served or mailbox.waiters.watcher.is_connected,
         is_paused=mailbox.definition.current_pause(writer.mailboxes.clock) is not None,
     )
-
-
-def _has_webhook(mailbox: Mailbox) -> bool:
-    has_row, _ = look_for("webhook", mailbox.backend.store, mailbox.id)
-    return has_row
 
 
 def _is_working(group: Group) -> bool:

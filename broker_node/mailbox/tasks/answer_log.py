@@ -1,33 +1,40 @@
-"""The ANSWER rows of a task: who has answered its questions, the oldest first."""
+"""The rows of a task that say who has answered its questions, and those of its descendants.
+
+Each of the two has its own limit, so that many subtasks cannot displace the task's own records.
+"""
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Final
 
 import msgspec
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.approvals import TASK_ANSWERS_MAX, AnswerRecord
+from broker_node.mailbox.tasks.approvals import AnswerRecord
 from broker_node.mailbox.tasks.task_store import Task, put_row
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TaskRow, task_key
 from broker_node.storage.records import verified_payload
-from mq9.common.config.limits import FETCH_BYTES_MAX
+from mq9.common.config.limits import FETCH_BYTES_MAX, TASK_ANSWERS_MAX
 
 _records: Final = msgspec.msgpack.Decoder(AnswerRecord)
 
 
 def put_answer(mailbox: Mailbox, task: Task, answered: AnswerRecord) -> None:
     """Append a record, and drop the oldest one above the limit. The caller stages the task."""
-    number = task.record.count_answer()
-    put_row(mailbox, task, TaskRow.ANSWER, number, msgspec.msgpack.encode(answered))
+    number = task.record.count_answer(answered)
+    kind = TaskRow.DESCENDANT_ANSWER if answered.node else TaskRow.ANSWER
+    put_row(mailbox, task, kind, number, msgspec.msgpack.encode(answered))
     if number > TASK_ANSWERS_MAX:
-        put_row(mailbox, task, TaskRow.ANSWER, number - TASK_ANSWERS_MAX, b"")
+        put_row(mailbox, task, kind, number - TASK_ANSWERS_MAX, b"")
 
 
 def read_answers(mailbox: Mailbox, task: bytes) -> list[AnswerRecord]:
-    """Return the durable records of a task."""
+    """Return the durable records of a task and its descendants, the oldest first."""
     start = task_key(mailbox.id, task, TaskRow.ANSWER)
-    stop = task_key(mailbox.id, task, TaskRow.ANSWER + 1)
-    rows = mailbox.backend.store.scan(Table.TASK, start, stop, TASK_ANSWERS_MAX, FETCH_BYTES_MAX)
-    return [_records.decode(verified_payload(key, row)) for key, row in rows]
+    stop = task_key(mailbox.id, task, TaskRow.DESCENDANT_ANSWER + 1)
+    limit = 2 * TASK_ANSWERS_MAX
+    rows = mailbox.backend.store.scan(Table.TASK, start, stop, limit, FETCH_BYTES_MAX)
+    records = [_records.decode(verified_payload(key, row)) for key, row in rows]
+    return sorted(records, key=attrgetter("time_ms"))

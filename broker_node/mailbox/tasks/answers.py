@@ -9,17 +9,20 @@ from __future__ import annotations
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from broker_node.base.callbacks import Done
+from broker_node.mailbox.audit_log import AuditEvent, name_of
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.approvals import claim_in
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
 from broker_node.mailbox.writing.sends import AtomicSends
 from broker_node.mailbox.writing.transfers import ReplyDone, Transfers
 from broker_node.storage.layout import slot_of
-from mq9.access.principal import Author
-from mq9.errors import error
+from mq9.access.principal import Actor, Author
+from mq9.errors import Mq9Error, error
 from mq9.protocol.headers import is_sealed
 
 ANSWER: Final = b"$mq9.IN.TASK.ANSWER"  # The subject of a request to the leader of another slot.
@@ -44,6 +47,7 @@ class Answer(msgspec.Struct, array_like=True, frozen=True):
     # Such an answer needs the grant of the worker that has submitted the task.
     is_for_descendant: bool
     sender: Author | None = None  # The client that answers.
+    actor: Actor | None = None  # The same client for the audit log of a descendant.
 
 
 class Answers:
@@ -93,4 +97,25 @@ class Answers:
             _CHECKED, mailbox, answer.address, answer.header, b"", answer.payload, author=author
         )
         message = admit(self._mailboxes, offer)
-        self._sends.answer(mailbox, message, answer.sender, lambda failure, _: done(failure))
+        event = self._event_for(mailbox, answer)
+
+        def on_staged(_: object) -> None:
+            if event is not None and self._mailboxes.audit is not None:
+                self._mailboxes.audit.add_for(mailbox, event)
+
+        def on_done(failure: Mq9Error | None, _: object) -> None:
+            if failure is not None and event is not None and self._mailboxes.audit is not None:
+                self._mailboxes.audit.add(replace(event, result=failure.code))
+            done(failure)
+
+        self._sends.answer(mailbox, message, answer.sender, on_done, on_staged)
+
+    @staticmethod
+    def _event_for(mailbox: Mailbox, answer: Answer) -> AuditEvent | None:
+        """Return the audit event for a descendant. That of the request names only the ancestor."""
+        if answer.actor is None or not answer.is_for_descendant:
+            return None
+        event = AuditEvent(answer.actor, "TASK.ANSWER", name_of(mailbox), len(answer.payload))
+        event.set_task(answer.task)
+        event.detail, event.on_behalf_of = "through an ancestor", claim_in(answer.header)
+        return event

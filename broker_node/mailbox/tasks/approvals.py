@@ -11,19 +11,15 @@ from typing import Final
 import msgspec
 
 from mq9.access.policy import ANONYMOUS
-from mq9.access.principal import OPERATOR_NAME, Author, Principal, is_name
+from mq9.access.principal import OPERATOR_NAME, Author, Principal, is_grantee
 from mq9.common.config.limits import PRINCIPAL_CHARS_MAX
+from mq9.common.files.json_depth import shallow
 from mq9.errors import error
 from mq9.protocol.headers import value, with_lines
-
-APPROVERS_MAX: Final = 100
-REFUSAL_BYTES_MAX: Final = 1024
-TASK_ANSWERS_MAX: Final = 1000
 
 CLAIM_HEADER: Final = "mq9-on-behalf-of"
 # The author of a request with a task token is its maker, with this group. No real group has a `$`.
 BY_TASK_TOKEN: Final = "$task-token"  # noqa: S105  # This is a name, and no secret.
-_GROUP: Final = "group:"
 
 
 class AnswerRecord(msgspec.Struct, array_like=True, frozen=True):
@@ -35,6 +31,8 @@ class AnswerRecord(msgspec.Struct, array_like=True, frozen=True):
     is_default: bool = False
     token_of: str = ""  # The user who has made the task token with which somebody has answered.
     generation: int = 0  # The event with which the message has reached the task.
+    node: str = ""  # With `agent`, the descendant that has asked; empty for the task itself.
+    agent: str = ""
 
     def fields(self) -> dict[str, object]:
         """Return the record as clients get it, without empty fields."""
@@ -45,6 +43,8 @@ class AnswerRecord(msgspec.Struct, array_like=True, frozen=True):
             "default": self.is_default,
             "token_of": self.token_of,
             "generation": self.generation,
+            "node": self.node,
+            "agent": self.agent,
         }
         return {name: each for name, each in fields.items() if each}
 
@@ -82,17 +82,31 @@ def claim_in(header: bytes) -> str:
     return claim
 
 
+class _Claim(msgspec.Struct):
+    on_behalf_of: str | None = None
+
+
+def claim_in_body(body: bytes) -> str:
+    """Return the unchecked `on_behalf_of` of a TASK.ANSWER; empty if the body is not valid."""
+    try:
+        return msgspec.json.decode(shallow(body), type=_Claim).on_behalf_of or ""
+    except (msgspec.MsgspecError, UnicodeError):
+        return ""
+
+
 def is_approver_name(text: str) -> bool:
     """Whether `approvers` may contain this text."""
-    if text.startswith(_GROUP):
-        # The name of a group can contain spaces.
-        return is_name(text.removeprefix(_GROUP).replace(" ", "_"))
-    return is_name(text) or text == OPERATOR_NAME
+    return is_grantee(text) or text == OPERATOR_NAME
+
+
+def is_user(sender: Author) -> bool:
+    """Whether the client is an authenticated user of this cluster, and so no peer or task token."""
+    is_authenticated = sender.name != ANONYMOUS.principal.name
+    return is_authenticated and BY_TASK_TOKEN not in sender.groups and is_approver_name(sender.name)
 
 
 def is_approver(sender: Author | None, approvers: tuple[str, ...]) -> bool:
-    """Whether the client is an authenticated user of this cluster whom the list names."""
-    if sender is None or BY_TASK_TOKEN in sender.groups:
+    """Whether the list names the client, or one of its groups."""
+    if sender is None or not is_user(sender):
         return False
-    is_user = sender.name != ANONYMOUS.principal.name and is_approver_name(sender.name)
-    return is_user and not Principal(sender.name, sender.groups).grantees.isdisjoint(approvers)
+    return not Principal(sender.name, sender.groups).grantees.isdisjoint(approvers)

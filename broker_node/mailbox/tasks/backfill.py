@@ -1,4 +1,4 @@
-"""Indexes the tasks that an earlier release has stored without labels (labels.py).
+"""Indexes the tasks that an earlier release has stored: see labels.py and question_index.py.
 
 The first request that needs the index starts the work, which runs in steps. The position is only in
 memory, so the work begins again after a restart.
@@ -18,6 +18,7 @@ from broker_node.mailbox.tasks.labels import add_labels, id_in_header, is_chosen
 from broker_node.mailbox.tasks.task_store import TaskStore, task_ids
 from broker_node.mailbox.writing.delay_queue import DelayQueue
 from mq9.common.config.bounds import internal_bound
+from mq9.common.config.features import ANSWER_RECORDS
 from mq9.errors import Mq9Error, StorageError, error
 
 # So many changes delay other requests for some milliseconds.
@@ -35,26 +36,32 @@ class LabelBackfill:
         self._inputs = inputs
         self._delays = delays
 
-    def require(self, mailbox: Mailbox) -> None:
-        """Raise UNAVAILABLE until the index has all tasks of the mailbox.
+    def require(self, mailbox: Mailbox, *, of_questions: bool = False) -> None:
+        """Raise UNAVAILABLE until the index of labels, or of questions, has all tasks.
 
-        This starts the indexing, and needs the feature level TASK_LABELS.
+        This starts the indexing, and needs the feature level of that index.
         """
-        if not (mailbox.definition.has_task_index or mailbox.hints.is_indexing):
+
+        def is_complete() -> bool:
+            definition = mailbox.definition
+            return definition.has_question_index if of_questions else definition.has_task_index
+
+        if not (is_complete() or mailbox.hints.is_indexing):
             mailbox.hints.is_indexing = True
+            with_questions = self._mailboxes.owner.feature_level >= ANSWER_RECORDS
             # The scan must also see the staged tasks, which may have no labels either.
             if mailbox.staged.tasks:
-                mailbox.after_ack_commit(self._on_committed, mailbox, b"")
+                mailbox.after_ack_commit(self._on_committed, mailbox, b"", with_questions)
             else:
-                self._step(mailbox, b"")
-        if not mailbox.definition.has_task_index:
+                self._step(mailbox, b"", with_questions)
+        if not is_complete():
             raise error(
                 "UNAVAILABLE",
                 reason="the broker is indexing the tasks that an earlier release has stored; retry",
             )
 
-    def _step(self, mailbox: Mailbox, after: bytes) -> None:
-        """Index the tasks after this id. The last step marks the index as complete."""
+    def _step(self, mailbox: Mailbox, after: bytes, with_questions: bool) -> None:
+        """Index the tasks after this id. The last step marks the indexes as complete."""
         mailbox.hints.is_indexing = False
         if self._mailboxes.by_id.get(mailbox.id) is not mailbox or mailbox.is_removed:
             return
@@ -62,26 +69,43 @@ class LabelBackfill:
         with mailbox.backend.commit.atomic():
             for task_id in ids:
                 try:
-                    self._index(mailbox, task_id)
+                    if not mailbox.definition.has_task_index:
+                        self._index_labels(mailbox, task_id)
+                    if with_questions:
+                        self._index_questions(mailbox, task_id)
                 except StorageError as failure:
                     self._mailboxes.report_corruption(mailbox, failure)
             if len(ids) == _STEP_TASKS:
                 mailbox.hints.is_indexing = True
-                mailbox.after_ack_commit(self._on_committed, mailbox, ids[-1])
+                mailbox.after_ack_commit(self._on_committed, mailbox, ids[-1], with_questions)
             else:
-                mailbox.define(replace(mailbox.definition, has_task_index=True))
+                mailbox.define(
+                    replace(
+                        mailbox.definition, has_task_index=True, has_question_index=with_questions
+                    )
+                )
                 self._mailboxes.stage_definition(mailbox)
                 mailbox.after_commit(ignore_result)  # Searches wait for this commit.
 
-    def _on_committed(self, failure: Mq9Error | None, mailbox: Mailbox, after: bytes) -> None:
+    def _on_committed(
+        self, failure: Mq9Error | None, mailbox: Mailbox, after: bytes, with_questions: bool
+    ) -> None:
         if failure is None:
             self._mailboxes.timers.at(
-                self._mailboxes.clock.monotonic_s(), self._step, mailbox, after
+                self._mailboxes.clock.monotonic_s(), self._step, mailbox, after, with_questions
             )
         else:
             mailbox.hints.is_indexing = False
 
-    def _index(self, mailbox: Mailbox, task_id: bytes) -> None:
+    def _index_questions(self, mailbox: Mailbox, task_id: bytes) -> None:
+        task = self._store.find(mailbox, task_id)
+        if task is None or task.record.is_in_question_index or not task.record.has_open_question:
+            return
+        task.record.skip_announcements()
+        self._store.index_questions(mailbox, task)
+        self._store.stage(mailbox, task, None)
+
+    def _index_labels(self, mailbox: Mailbox, task_id: bytes) -> None:
         task = self._store.find(mailbox, task_id)
         if task is None or task.record.labels is not None:
             return

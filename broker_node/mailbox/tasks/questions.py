@@ -7,16 +7,16 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.tasks.approvals import (
-    APPROVERS_MAX,
-    REFUSAL_BYTES_MAX,
     is_approver,
     is_approver_name,
 )
 from mq9.access.principal import Author
 from mq9.common.base.clock import Clock, shown_ms
 from mq9.common.config.limits import (
+    APPROVERS_MAX,
     QUESTION_CHOICES_MAX,
     QUESTION_FORM_BYTES_MAX,
+    REFUSAL_BYTES_MAX,
     TASK_EVENT_BYTES_MAX,
     TTL_S_MAX,
 )
@@ -30,6 +30,7 @@ from mq9.protocol.requests import AskRequest
 
 # The copy of a question has slightly longer fixed fields than its event.
 _SEALED_BYTES_MAX: Final = TASK_EVENT_BYTES_MAX + 16
+_WITHHELD_REFUSAL: Final = "the answer does not fit; the content policy withholds the reason"
 _TYPES: Final[dict[str, tuple[type, ...]]] = {
     "boolean": (bool,),
     "integer": (int,),
@@ -70,6 +71,10 @@ class Ask(msgspec.Struct, array_like=True, frozen=True):
             "refusal": self.refusal,
         }
         return {name: value for name, value in fields.items() if value}
+
+    def without_refusal(self) -> Ask:
+        """Return the form with a fixed text, for a refusal that the content policy withholds."""
+        return msgspec.structs.replace(self, refusal=_WITHHELD_REFUSAL)
 
     @property
     def content(self) -> bytes:

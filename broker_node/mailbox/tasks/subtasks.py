@@ -35,6 +35,7 @@ from msgspec.structs import replace
 from broker_node.access.control import Need
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, StorageBackend, TaskOpening
+from broker_node.mailbox.tasks.answer_log import put_answer
 from broker_node.mailbox.tasks.labels import label_as_freed
 from broker_node.mailbox.tasks.notes import Cancel, Dismiss, Lost, Probe, Report
 from broker_node.mailbox.tasks.task_groups import TaskGroups
@@ -46,7 +47,14 @@ from broker_node.mailbox.tasks.task_store import (
     TaskStore,
     put_row,
 )
-from broker_node.mailbox.tasks.tree import Node, latest_node, node_of, own_node, read_nodes
+from broker_node.mailbox.tasks.tree import (
+    Node,
+    latest_node,
+    node_name,
+    node_of,
+    own_node,
+    read_nodes,
+)
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import StepRow, TaskRow, step_key
@@ -187,6 +195,10 @@ class Subtasks:
             family.set_question(node.id, is_open=is_asking)
             if task.record.task_group:
                 self._groups.on_subtask_question(mailbox, task, node.id, is_open=is_asking)
+
+        answered = node.answered
+        if answered is not None and (old is None or old.answered != answered):
+            put_answer(mailbox, task, replace(answered, node=node_name(node.id), agent=node.agent))
 
         node.add_time(node.state, node.updated_ms)
         put_row(mailbox, task, TaskRow.NODE, node.id, msgspec.msgpack.encode(node))
@@ -402,9 +414,12 @@ class Subtasks:
     def _report(self, mailbox: Mailbox, task: Task, node: Node) -> None:
         """Send the node to each ancestor, the parent first, without texts that it may not see."""
         for level, (address, ancestor) in enumerate(reversed(task.record.opening.ancestors)):
-            shown = node
+            check = self._mailboxes.access.other_line(node.address, address)
+            shown = node.with_permitted_refusal(check)
             if not self._may_show(task.record.opening, node, address):
                 shown = node.without_texts()
+            elif self._transfers.is_remote(address):  # Another cluster learns no names of users.
+                shown = replace(shown, answered=None)
             is_crowded = task.record.entry is not None
             report = Report(ancestor, shown, is_child=level == 0, is_crowded=is_crowded)
             self._transfers.send_note(mailbox.backend, mailbox.address, address, report)
@@ -470,6 +485,7 @@ def _merged(node: Node, old: Node | None) -> Node:
         position=old.position,
         parent_rerun_id=old.parent_rerun_id,
         usage=node.usage or old.usage,
+        answered=node.answered or old.answered,
     )
     # While other branches of the task run, its reports name the open question without its text.
     if node.question_id and node.question_id == old.question_id and not node.question:

@@ -11,7 +11,9 @@
                 mailbox, task, TRACEBACK, n   the traceback of an attempt (attempt_log.py)
                 mailbox, task, NODE, n        the state of a descendant (tree.py)
                 mailbox, task, ANSWER, n      who has given an answer (answer_log.py)
+                mailbox, task, DESCENDANT_ANSWER, n   the same for a descendant
     STEP        see step_log.py               steps and signals
+                see question_index.py         the task has an open question
     TASK_ORDER  mailbox, latest event, task   the state
     EXPIRY      time, mailbox, task           when the broker must next act on the task
 
@@ -42,9 +44,17 @@ from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, TaskOpening
 from broker_node.mailbox.reading.continued import delete_continued, put_continued
 from broker_node.mailbox.reading.delivery import Lease
-from broker_node.mailbox.tasks.approvals import TASK_ANSWERS_MAX, AnswerRecord
+from broker_node.mailbox.tasks.approvals import AnswerRecord
 from broker_node.mailbox.tasks.ledger import Entry, Rank, evicted, missing_task
 from broker_node.mailbox.tasks.packs import is_pack, unpack
+from broker_node.mailbox.tasks.question_index import (
+    NewQuestions,
+    add_asking_task,
+    latest_new_questions,
+    position_of,
+    put_new_questions,
+    remove_asking_task,
+)
 from broker_node.mailbox.tasks.questions import Ask, KeyedQuestion
 from broker_node.mailbox.tasks.step_log import StepLog, drop_log
 from broker_node.mailbox.tasks.task_options import TaskOptions
@@ -65,11 +75,12 @@ from broker_node.storage.layout import (
 from broker_node.storage.object_rows import ObjectLink, ObjectRow, link_key
 from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import EVICTED_TASKS
+from mq9.common.config.features import ANSWER_RECORDS, EVICTED_TASKS
 from mq9.common.config.limits import (
     START_WITHIN_S_DEFAULT,
     SUBTASK_CHECK_S,
     SUBTASKS_MAX,
+    TASK_ANSWERS_MAX,
     TASK_ATTEMPTS_KEPT,
     TASK_EVENTS_MAX,
     TASK_KEEP_S_DEFAULT,
@@ -335,6 +346,10 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     # message answers the next question, unless that has approvers.
     early_messages: dict[int, AnswerRecord] | None = None
     early_answer_id: int = 0  # The latest of these messages that has become an answer.
+    last_answer: AnswerRecord | None = None  # The ancestors get it with each report.
+    descendant_answers: int = 0  # The number of the latest DESCENDANT_ANSWER row.
+    is_in_question_index: bool = False
+    indexed_question: int = 0  # The number of the latest question that this index has seen.
 
     # --- Transitions: events ----------------------------------------------------------------------
 
@@ -439,8 +454,12 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
         elif question is not None and question.is_open_for(if_generation):
             question.answer_id = msg_id
 
-    def count_answer(self) -> int:
-        """Return the number for the next ANSWER row."""
+    def count_answer(self, answered: AnswerRecord) -> int:
+        """Return the number for the row of this record."""
+        if answered.node:
+            self.descendant_answers += 1
+            return self.descendant_answers
+        self.last_answer = answered
         self.answers += 1
         return self.answers
 
@@ -782,6 +801,10 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
         self.labels = labels
         self.extra_size += added_bytes
 
+    def skip_announcements(self) -> None:
+        """Let no question that is open now count as new."""
+        self.indexed_question = self.latest_question
+
     def rerank(self, entry: Entry | None) -> None:
         """Replace the entry in the ledger. An open task has none."""
         self.entry = entry
@@ -824,6 +847,18 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
         if self.early_messages is None or msg_id != self.early_answer_id:
             return None
         return self.early_messages.get(msg_id)
+
+    @property
+    def has_open_question(self) -> bool:
+        """Whether the task or one of its descendants waits for an answer."""
+        if self.family is None:
+            return self.state in ASKING
+        return bool(self.family.asked) and self.state not in ENDED
+
+    @property
+    def latest_question(self) -> int:
+        """The number of the latest question in the tree."""
+        return 1 if self.family is None else self.family.questions
 
     @property
     def needs_approver(self) -> bool:
@@ -1207,12 +1242,34 @@ class TaskStore:
             if has_time or record.ask or record.wait:
                 self._schedule(mailbox, task)
 
+        if record.family is not None or record.is_in_question_index:
+            self.index_questions(mailbox, task)
         key = task.record_key = task.record_key or task_key(mailbox.id, task.id, _RECORD)
         mailbox.backend.commit.batch.put(_TASK, key, with_checksum(key, _encode(record)))
         mailbox.resize(record.size - size_before)
         self._await_commit(mailbox, task)
         if event is not None and (record.family or record.opening.ancestors):
             self._tell_relatives(mailbox, task, event, previous)
+
+    def index_questions(self, mailbox: Mailbox, task: Task) -> None:
+        """Bring the rows of question_index.py up to date. The record must be staged afterwards."""
+        record = task.record
+        is_asking = record.has_open_question and self._owner.feature_level >= ANSWER_RECORDS
+        if not (is_asking or record.is_in_question_index):
+            return
+        position = position_of(task.id, record.created_ms)
+        if not is_asking:
+            remove_asking_task(mailbox, position)
+        elif not record.is_in_question_index:
+            add_asking_task(mailbox, position, task.id)
+        record.is_in_question_index = is_asking
+
+        if is_asking and record.latest_question > record.indexed_question:
+            earlier = latest_new_questions(mailbox, position)
+            after = record.indexed_question if earlier is None else earlier.after
+            new = NewQuestions(task.id, after, self._clock.wall_ms())
+            put_new_questions(mailbox, position, new)
+            record.indexed_question = record.latest_question
 
     def _tell_relatives(
         self, mailbox: Mailbox, task: Task, event: TaskEvent, previous: TaskState | None
@@ -1505,7 +1562,7 @@ class TaskStore:
         self._recent.pop((mailbox.id, task.id), None)
         record, batch = task.record, mailbox.backend.commit.batch
         start, stop = task_range(mailbox.id, task.id)
-        rows_max = 2 * TASK_EVENTS_MAX + SUBTASKS_MAX + TASK_ANSWERS_MAX
+        rows_max = 2 * TASK_EVENTS_MAX + SUBTASKS_MAX + 2 * TASK_ANSWERS_MAX
         keys = mailbox.backend.store.keys(_TASK, start, stop, rows_max)
         if task.staged:  # A descendant has just reported, and its row is not in the store yet.
             staged_keys = [
@@ -1525,6 +1582,8 @@ class TaskStore:
             drop_log(mailbox, record.log, self._clock.wall_ms())
         if record.opening.author is not None:
             forget_stops(self._stops, mailbox, record.opening.author)
+        if record.is_in_question_index:
+            remove_asking_task(mailbox, position_of(task.id, record.created_ms))
         if record.delay_id:
             batch.delete(Table.DELAY_ID, delay_id_key(mailbox.id, record.delay_id))
         mailbox.resize(-record.size - record.extra_size)

@@ -38,6 +38,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from broker_node.base.callbacks import Done, ignore_result
+from broker_node.mailbox.audit_log import AuditEvent, name_of
 from broker_node.mailbox.model import (
     UNTIL_ACKED,
     DeadLetterReceipt,
@@ -131,7 +132,7 @@ from broker_node.mailbox.writing.admission import BROKER, NewMessage, Offer, adm
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter
 from broker_node.storage.object_rows import ObjectLink, ObjectRow
-from mq9.access.principal import Author
+from mq9.access.principal import NO_ACTOR, Author
 from mq9.common.base.clock import shown_ms
 from mq9.common.config.features import ANSWER_RECORDS, STEPS, SUBTASKS, TASK_LABELS
 from mq9.common.config.limits import RECLAIM_PER_TICK, TASK_MESSAGES_MAX
@@ -1244,6 +1245,10 @@ class Tasks:
         with mailbox.backend.commit.atomic():
             self._writer.accept(mailbox, admit(self._writer.mailboxes, answer))
             self.add_message(mailbox, task, options.tier, mailbox.last_id, sender=sender)
+            if (audit := self._writer.mailboxes.audit) is not None:
+                event = AuditEvent(NO_ACTOR, "TASK.ANSWER", name_of(mailbox), detail="default")
+                event.set_task(task.id)
+                audit.add_for(mailbox, event)
 
 
 def _lease_for_other_group(

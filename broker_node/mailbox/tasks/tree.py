@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.approvals import AnswerRecord
 from broker_node.mailbox.tasks.questions import Ask
 from broker_node.mailbox.tasks.task_store import OWN_NODE, TaskRecord, TaskStore, latest_row
 from broker_node.mailbox.tasks.wait_terms import PAUSED
@@ -56,6 +57,7 @@ class Node(msgspec.Struct, array_like=True):
     # Such a node has no `task`, and gets no notes from here.
     via: tuple[bytes, bytes] | None = None
     reported_ms: int = 0  # When another cluster has sent this state, by its own clock.
+    answered: AnswerRecord | None = None  # Who has given the latest answer to the task.
 
     @property
     def asked_at(self) -> int:
@@ -81,8 +83,18 @@ class Node(msgspec.Struct, array_like=True):
             findings += check.find_in_value(value, "the question")
         return all(each.action is Action.TAG for each in findings)
 
+    def with_permitted_refusal(self, check: Check | None) -> Node:
+        """Return the node without a refusal in which this line finds anything."""
+        if check is None or self.ask is None or not self.ask.refusal:
+            return self
+        if not check.find_in_text(self.ask.refusal.encode(), "the refusal"):
+            return self
+        return msgspec.structs.replace(self, ask=self.ask.without_refusal())
+
     def without_texts(self) -> Node:
-        return msgspec.structs.replace(self, reason="", question=b"", ask=None, question_id=0)
+        return msgspec.structs.replace(
+            self, reason="", question=b"", ask=None, question_id=0, answered=None
+        )
 
     def add_time(self, state: TaskState, time_ms: int) -> None:
         """Keep the time of an event that changes the state."""
@@ -126,6 +138,7 @@ def node_of(mailbox: Mailbox, task: bytes, record: TaskRecord, event: bytes) -> 
         ask=record.ask,
         wait=wait if record.pause is None else PAUSED,
         question_id=record.question_id,
+        answered=record.last_answer,
         usage=record.log.usage if record.log is not None else None,
     )
 
@@ -197,7 +210,7 @@ def _can_be_asked_again(record: TaskRecord) -> bool:
     return question is not None and (record.wait is not None or record.generation != question.first)
 
 
-def _question_id(node: Node, root: TaskRecord | None) -> str:
+def question_id(node: Node, root: TaskRecord | None) -> str:
     """Return `NODE.GENERATION`. The root omits its node, unless its question can be asked again.
 
     Clients send an answer with the node to TASK.ANSWER, and leave the decision to the broker.
@@ -217,7 +230,7 @@ def question_fields(node: Node, clock: Clock, root: TaskRecord | None = None) ->
         "state": node.state if node.state in ASKING else TaskState.INPUT_REQUIRED
     }
     return {
-        "id": _question_id(node, root),
+        "id": question_id(node, root),
         **place,
         "question": msgspec.Raw(node.question),
         **form,

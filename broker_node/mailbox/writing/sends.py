@@ -165,10 +165,15 @@ class AtomicSends:
             self._check_session(send, partial(self._store, send))
 
     def answer(
-        self, mailbox: Mailbox, message: NewMessage, sender: Author | None, done: ReplyDone
+        self,
+        mailbox: Mailbox,
+        message: NewMessage,
+        sender: Author | None,
+        done: ReplyDone,
+        on_staged: OnStaged,
     ) -> None:
         """Store the message of a TASK.ANSWER, whose author can be another user than its sender."""
-        self._store(_Send(mailbox, message, done, sender=sender), None)
+        self._store(_Send(mailbox, message, done, on_staged=on_staged, sender=sender), None)
 
     def reply_if_taken(self, mailbox: Mailbox, idempotency_id: bytes, done: ReplyDone) -> bool:
         """If a task has this idempotency id, reply as to a duplicate, and return True.

@@ -1,8 +1,8 @@
-"""`mq9 webhook`: sets, shows and removes the URL that a mailbox calls when work waits."""
+"""`mq9 webhook`: sets, shows and removes the URL that a mailbox calls for work or for questions."""
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 import click
 
@@ -11,9 +11,11 @@ from mq9.cli.common.command import MailboxSession, Session, command
 from mq9.cli.common.mailbox_search import mailboxes_having
 from mq9.cli.common.parameters import Verbs, argument, option
 from mq9.common.config.limits import SECRET_FILE_BYTES_MAX
+from mq9.errors import error
 
-app = Verbs(help="Call a URL when a mailbox has work and no waiting worker.")
+app = Verbs(help="Call a URL when a mailbox has work and no waiting worker, or a task asks.")
 
+_WORK_WAITING: Final = "mailbox.work_waiting"
 Address = Annotated[str, argument("Mailbox address.")]
 
 
@@ -29,14 +31,32 @@ async def set_(
             help="File with the secret (whsec_...); -: standard input. Default: keep or generate it.",
         ),
     ] = None,
+    event: Annotated[
+        list[str] | None,
+        option(
+            metavar="TYPE",
+            help="mailbox.work_waiting (the default) or task.question_asked. Repeat it for both.",
+        ),
+    ] = None,
+    console_url: Annotated[
+        str | None,
+        option(metavar="URL", help="Where people reach the console, for the links to questions."),
+    ] = None,
 ) -> None:
     """Set a mailbox's webhook, and print its signing secret."""
-    fields = {"url": url}
+    fields: dict[str, object] = {"url": url}
+    if event:
+        fields["events"] = event
+    if console_url is not None:
+        fields["console_url"] = console_url
     if secret_file is not None:
         fields["secret"] = _read_secret(secret_file)
     async with session.open(address) as client:
         reply = await client.command("WEBHOOK.SET", address, fields=fields)
     webhook = reply["webhook"]
+    if "events" not in webhook and set(event or ()) - {_WORK_WAITING}:
+        reason = "the broker has an earlier release: it has set the webhook only for waiting work"
+        raise error("UNAVAILABLE", reason=reason)
     output.result(webhook, webhook["secret"], as_json=session.json)
 
 
@@ -97,6 +117,8 @@ async def show(
         {
             "url": webhook["url"],
             "secret": webhook.get("secret", "(--show-secret prints it)"),
+            "events": ", ".join(webhook.get("events", [_WORK_WAITING])),
+            **({"console": webhook["console_url"]} if "console_url" in webhook else {}),
             "calls": webhook["calls"],
             "failures": webhook["failures"],
             "last call": output.time_text(webhook["last_ms"] / 1000),

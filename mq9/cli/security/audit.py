@@ -157,4 +157,6 @@ def _print_event(event: Event, *, as_json: bool) -> None:
     ]
     if "task_id" in event:
         words.append(event["task_id"])
+    if "on_behalf_of" in event:
+        words.append(f"on behalf of {event['on_behalf_of']}")
     output.line("\t".join(words))

@@ -99,7 +99,7 @@ def check_url(url: str, allowed: Networks, flag: str) -> None:
     The error does not repeat the URL, which can contain a secret. `flag` is the setting with the
     `allowed` networks.
     """
-    host = _host_of(url)
+    host = host_of(url)
     if host == "localhost" or host.endswith(".localhost"):
         addresses: Sequence[str] = _LOCALHOST
     elif ":" in host or host.rpartition(".")[2][:1].isdigit():
@@ -117,7 +117,8 @@ def check_url(url: str, allowed: Networks, flag: str) -> None:
         )
 
 
-def _host_of(url: str) -> str:
+def host_of(url: str) -> str:
+    """Return the host of an HTTP URL. Raises INVALID_REQUEST, without repeating the URL."""
     if len(url) > WEBHOOK_URL_CHARS_MAX:
         raise _invalid(f"has more than {WEBHOOK_URL_CHARS_MAX} characters")
     if not url.isprintable() or " " in url or "\\" in url:

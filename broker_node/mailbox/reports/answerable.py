@@ -1,0 +1,78 @@
+"""Finds the open questions of one mailbox that a user may answer.
+
+The id of a task permits much more than an answer. So a user who may only send finds a task only if
+a question names that user, if the user has submitted the task, or already knows its id.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import Any, Final
+
+import msgspec
+
+from broker_node.access.control import AccessControl, Need
+from broker_node.mailbox.audit_log import name_of
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reports.open_questions import QUESTIONS_MAX
+from broker_node.mailbox.tasks.approvals import is_approver, is_user
+from broker_node.mailbox.tasks.task_store import OWN_NODE, TaskRecord
+from broker_node.mailbox.tasks.tree import Node, open_questions, question_fields, read_node
+from mq9.access.principal import Author
+from mq9.common.base.clock import Clock
+from mq9.common.config.limits import TREE_PAGE_BYTES
+
+_NODE_ROWS: Final = 4  # Reading and judging one question is as much work as so many rows.
+
+
+class AnswerableQuestions:
+    """The view of one user, who may send to the mailbox."""
+
+    def __init__(
+        self, access: AccessControl, clock: Clock, mailbox: Mailbox, user: Author, known_id: bytes
+    ) -> None:
+        """`known_id` is the id of the task that the user has named, or empty."""
+        self.size_bytes = 0  # Of all questions that were returned.
+        self._access = access
+        self._clock = clock
+        self._mailbox = mailbox
+        self._user = user
+        self._known_id = known_id
+        has_secret_address = name_of(mailbox) != mailbox.address
+        may_learn_address = not has_secret_address or self._may("manage", name_of(mailbox))
+        self._may_list = may_learn_address and self._may("receive", mailbox.address)
+
+    def fields_of(self, task: bytes, record: TaskRecord) -> Generator[int, None, dict[str, Any]]:
+        """Scan whose result has `questions` and perhaps `more_questions`, or nothing."""
+        questions: list[msgspec.Raw] = []
+        for node_id in list(open_questions(record)):
+            node = read_node(self._mailbox, task, record, node_id)
+            if node is not None and node.question and self._is_shown(task, record, node):
+                is_full = len(questions) == QUESTIONS_MAX or self.size_bytes >= TREE_PAGE_BYTES
+                if questions and is_full:
+                    return {"questions": questions, "more_questions": True}
+                json = msgspec.json.encode(question_fields(node, self._clock, record))
+                questions.append(msgspec.Raw(json))
+                self.size_bytes += len(json)
+            yield _NODE_ROWS
+        return {"questions": questions} if questions else {}
+
+    def _is_shown(self, task: bytes, record: TaskRecord, node: Node) -> bool:
+        approvers = node.ask.approvers if node.ask is not None else ()
+        is_remote = node.via is not None or b"@" in node.address
+        # The names in a question of another cluster are those of its users.
+        if approvers and (is_remote or not is_approver(self._user, approvers)):
+            return False
+        if task == self._known_id:
+            return True
+
+        # The question of a descendant appears only once, if possible at the task that has asked.
+        may_answer_there = node.id != OWN_NODE and not is_remote and self._may("send", node.address)
+        if may_answer_there and (approvers or self._may("receive", node.address)):
+            return False
+        caller = record.opening.author
+        is_own = caller is not None and caller.name == self._user.name and is_user(self._user)
+        return bool(approvers) or self._may_list or (is_own and not record.opening.ancestors)
+
+    def _may(self, operation: str, where: bytes) -> bool:
+        return self._access.refusal(self._user, [Need(operation, where)]) is None
