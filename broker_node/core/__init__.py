@@ -106,6 +106,7 @@ from broker_node.mailbox.reading.taker import MAX_DELIVER
 from broker_node.mailbox.reports.listing import MailboxFilter
 from broker_node.mailbox.reports.listing import Page as ListPage
 from broker_node.mailbox.reports.waiting import Obstacle
+from broker_node.mailbox.tasks.approvals import BY_PEER, BY_TASK_TOKEN, marked
 from broker_node.mailbox.tasks.copies import begin_sweep
 from broker_node.mailbox.tasks.labels import identity_of
 from broker_node.mailbox.tasks.new_questions import (
@@ -302,6 +303,8 @@ __all__ = [  # noqa: RUF022  # by topic
     "Lost",
     "NewEntry",
     "NewQuestion",
+    "BY_PEER",
+    "BY_TASK_TOKEN",
     "Node",
     "Probe",
     "RemoteHistory",
@@ -311,6 +314,7 @@ __all__ = [  # noqa: RUF022  # by topic
     "TaskScreening",
     "has_new_questions",
     "mark_announced",
+    "marked",
     "next_new_question",
     "admit_with_objects",
     "begin_sweep",

@@ -17,12 +17,14 @@ from typing import Any, Final
 import msgspec
 
 from broker_node.core import (
+    BY_PEER,
     FROM_PEER,
     Broker,
     Done,
     Port,
     Replied,
     failure_in,
+    marked,
     parse_discover,
     spawn,
     wait,
@@ -82,7 +84,9 @@ class Visitor:
         groups = None if self._policy is None else self._policy.identities.groups_of(name)
         self._port.account = Principal(name, groups or frozenset())
         identity = Identity(self._port.account, self.actor.method, "")
-        self._port.access = self._host.access.access_of(identity, self.actor.address)
+        access = self._port.access = self._host.access.access_of(identity, self.actor.address)
+        if access is not None:  # All users of the peer share its name, so none is an approver.
+            access.author = marked(access.author, BY_PEER)
 
     def update_access(self) -> None:
         """Use the access document that is in force."""

@@ -18,8 +18,10 @@ from mq9.errors import error
 from mq9.protocol.headers import value, with_lines
 
 CLAIM_HEADER: Final = "mq9-on-behalf-of"
-# The author of a request with a task token is its maker, with this group. No real group has a `$`.
+# These groups mark the clients that have the name and the grants of a user, but are somebody else:
+# the holder of a task token, and a peer cluster. No real group begins with `$`.
 BY_TASK_TOKEN: Final = "$task-token"  # noqa: S105  # This is a name, and no secret.
+BY_PEER: Final = "$peer"
 
 
 class AnswerRecord(msgspec.Struct, array_like=True, frozen=True):
@@ -62,7 +64,14 @@ def record_of(sender: Author | None, claim: str, time_ms: int) -> AnswerRecord:
         return AnswerRecord(time_ms, on_behalf_of=claim)
     if BY_TASK_TOKEN in sender.groups:
         return AnswerRecord(time_ms, on_behalf_of=claim, token_of=sender.name)
+    if BY_PEER in sender.groups:
+        return AnswerRecord(time_ms, f"peer:{sender.name}", claim)
     return AnswerRecord(time_ms, sender.name, claim)
+
+
+def marked(author: Author, mark: str) -> Author:
+    """Return the author with BY_TASK_TOKEN or BY_PEER, who then is no approver."""
+    return author._replace(groups=author.groups | {mark})
 
 
 def is_claim(text: str) -> bool:
@@ -102,7 +111,7 @@ def is_approver_name(text: str) -> bool:
 def is_user(sender: Author) -> bool:
     """Whether the client is an authenticated user of this cluster, and so no peer or task token."""
     is_authenticated = sender.name != ANONYMOUS.principal.name
-    return is_authenticated and BY_TASK_TOKEN not in sender.groups and is_approver_name(sender.name)
+    return is_authenticated and sender.groups.isdisjoint((BY_TASK_TOKEN, BY_PEER))
 
 
 def is_approver(sender: Author | None, approvers: tuple[str, ...]) -> bool:

@@ -15,8 +15,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Raw
 
-from broker_node.core import Port, ServerHost, failure_in
-from broker_node.mailbox.tasks.approvals import BY_TASK_TOKEN
+from broker_node.core import BY_TASK_TOKEN, Port, ServerHost, failure_in, marked
 from broker_node.protocols.http.caller import HEADERS, HttpCaller
 from broker_node.protocols.http.headers import command_header
 from broker_node.protocols.http.login import unauthorized
@@ -126,7 +125,7 @@ class PageCaller(HttpCaller):
             return
         access = self._rights.access = copy(self.broker.access.access_of_author(author))
         if access is not None:  # Whoever has the token must not answer in the name of its maker.
-            access.author = access.author._replace(groups=access.author.groups | {BY_TASK_TOKEN})
+            access.author = marked(access.author, BY_TASK_TOKEN)
 
     def is_current(self) -> bool:
         access = self.broker.access

@@ -234,6 +234,7 @@ class Answer(Strict):
 
     answer: Any
     id: str | None = None
+    on_behalf_of: str | None = None
 
 
 class NewToken(Strict):
@@ -398,6 +399,21 @@ class Question(Reply):
     choices: list[Any] = []
     type: str = ""
     schema: dict[str, Any] = {}
+    approvers: list[str] = []
+    refusal: str = ""
+
+
+class Answered(Reply):
+    """Who has answered a question. `on_behalf_of` is only the claim of `user`."""
+
+    time_ms: int
+    generation: int
+    user: str = ""
+    on_behalf_of: str = ""
+    default: bool = False
+    token_of: str = ""
+    node: str = ""
+    agent: str = ""
 
 
 class Waiting(Reply):
@@ -441,6 +457,7 @@ class Task(PageTask, kw_only=True):
 
     mail_address: str
     task: str
+    answers: list[Answered] = []
     waiting: Waiting | None = None
     routing: Routing | None = None
     msg_id: str = ""
