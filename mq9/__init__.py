@@ -57,7 +57,7 @@ if TYPE_CHECKING:
         TaskStatus,
     )
     from mq9.client.tasks.task_group import TaskGroup, TaskGroupStatus
-    from mq9.client.tasks.task_records import Attempt, Part, Question, Step, TaskNode
+    from mq9.client.tasks.task_records import Answered, Attempt, Part, Question, Step, TaskNode
     from mq9.client.transport.monitoring.health import Health
     from mq9.errors import (
         AlreadyExists,
@@ -84,6 +84,7 @@ __all__ = [
     "Agent",
     "Agents",
     "AlreadyExists",
+    "Answered",
     "Attempt",
     "BulkResult",
     "Capability",
@@ -157,6 +158,7 @@ _MODULES: Final = (
     "mq9.client.transport.monitoring.health",
     "mq9.client.client",
     "mq9.client.tasks.task",
+    "mq9.client.tasks.task_records",
     "mq9.client.tasks.search",
     "mq9.client.agents.functions",
     "mq9.client.durable.steps",

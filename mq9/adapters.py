@@ -10,7 +10,7 @@ from mq9.client.data.sealing import header
 from mq9.client.data.values import encode_json
 from mq9.client.data.wire import CONTEXT
 from mq9.client.durable.keyed_steps import FAILED_NODE, GRAPH, HISTORY, QUESTION_NOTE, KeyedSteps
-from mq9.client.durable.questions import AnswerRules, AskOptions
+from mq9.client.durable.questions import AnswerRules, AskOptions, checked_approvers, refusal_of
 from mq9.client.inspection.answer_use import AnswerUse, required_consent
 from mq9.client.inspection.call_sites import CallSite
 from mq9.client.inspection.stacks import passive_packages
@@ -40,6 +40,7 @@ __all__ = [
     "StoredConversation",
     "WaitInsideStep",
     "chain_of",
+    "checked_approvers",
     "class_name",
     "consent_in",
     "encode_json",
@@ -53,6 +54,7 @@ __all__ = [
     "passive_packages",
     "public_address",
     "recipient_name",
+    "refusal_of",
     "required_consent",
     "running_loop",
     "selection_of",

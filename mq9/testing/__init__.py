@@ -7,12 +7,13 @@ broker.py, clock.py            a real broker without sockets
 
 from mq9.testing.crashes import CrashReport, Repeat, simulate_crashes, simulate_crashes_sync
 from mq9.testing.outcome import Outcome
-from mq9.testing.script import NO_AGENT, After, InOrder, ScriptError
+from mq9.testing.script import NO_AGENT, After, AnswerBy, InOrder, ScriptError
 from mq9.testing.simulation import simulate, simulate_sync
 
 __all__ = [
     "NO_AGENT",
     "After",
+    "AnswerBy",
     "CrashReport",
     "InOrder",
     "Outcome",

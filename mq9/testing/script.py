@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, TypedDict
 
 from mq9.client.data.times import Duration, seconds
@@ -48,11 +48,27 @@ class After:
         self.value = value
 
 
+class AnswerBy:
+    """An answer of a certain user: `AnswerBy("ana", True, groups=["finance"])`
+
+    The function finds the user in `last_answer`, and the question's `approvers` must include the
+    user or one of the groups. Any other answer comes from an approver without a name.
+    """
+
+    def __init__(
+        self, user: str, value: Any = True, *, groups: Iterable[str] = (), on_behalf_of: str = ""
+    ) -> None:
+        self.user = user
+        self.value = value
+        self.groups = tuple(groups)
+        self.on_behalf_of = on_behalf_of
+
+
 class ScriptOptions(TypedDict, total=False):
     """Each value of `answers`, `subtasks` and `signals` can be an `After`, or an `InOrder`.
 
     answers     by the name of the question, or else by its text: a value, or a function that gets
-                the question. Or one such function for all questions
+                the question. Or one such function for all questions. `AnswerBy` names the user
     subtasks    by address: a result, a TaskFailed, or the function of a worker
     signals     by name. They have arrived when the task begins
     cancel_at   cancels the task when it has stored this step, or has begun this sleep, wait,
@@ -160,6 +176,15 @@ def check_answer(question: Any, answer: Any, rules: Mapping[str, Any]) -> None:
     if "type" in rules and type(answer) not in _TYPES[rules["type"]]:
         raise ScriptError(
             f"the answer {answer!r} to {question!r} does not have the type {rules['type']}"
+        )
+
+
+def check_approver(question: Any, answer: AnswerBy, rules: Mapping[str, Any]) -> None:
+    """Raise ScriptError for a user whom a broker would not let answer."""
+    names = {answer.user, *(f"group:{group}" for group in answer.groups)}
+    if "approvers" in rules and names.isdisjoint(rules["approvers"]):
+        raise ScriptError(
+            f"{answer.user!r} is none of the approvers {rules['approvers']} of {question!r}"
         )
 
 

@@ -24,7 +24,16 @@ from mq9.common.files import exact_json
 from mq9.errors import error
 from mq9.protocol.agent_names import address_of
 from mq9.protocol.routing import CAPABILITY
-from mq9.testing.script import NO_AGENT, After, Paused, Script, ScriptError, check_answer
+from mq9.testing.script import (
+    NO_AGENT,
+    After,
+    AnswerBy,
+    Paused,
+    Script,
+    ScriptError,
+    check_answer,
+    check_approver,
+)
 from mq9.testing.stored_tasks import Fields, Letter, StoredTask, StoredTasks
 
 _REACHED_KINDS: Final = (STEP, SLEEP, WAIT, SIGNAL)  # the rows at which `cancel_at` applies
@@ -236,17 +245,24 @@ class StandIn:
         return str(record["marks"][-1].get("name", "")) if "marks" in record else ""
 
     def _answer(self, asked: Asked, rules: Fields) -> None:
-        letter = Letter(*encode_message(self._answers[asked], {}))
+        answer, record = self._answers[asked], {}
+        if isinstance(answer, AnswerBy):
+            check_approver(asked.value, answer, rules)
+            record = {"user": answer.user, "on_behalf_of": answer.on_behalf_of}
+            answer = answer.value
+        letter = Letter(*encode_message(answer, self._answered_header(record)))
         check_answer(asked.value, decode_payload(*letter), rules)
-        asked.answer, asked.is_closed = self._answers[asked], True
+        asked.answer, asked.is_closed = answer, True
         self.tasks.offer(asked.task, letter)
+
+    def _answered_header(self, record: Fields) -> dict[str, str]:
+        return {"mq9-answered": exact_json.encode_ascii({**record, "time_ms": self.tasks.now_ms})}
 
     def _on_deadline(self, asked: Asked, rules: Fields) -> None:
         asked.is_closed = True
         if "default" in rules:
-            self.tasks.offer(
-                asked.task, Letter(*encode_message(rules["default"], {"mq9-default": "true"}))
-            )
+            headers = {"mq9-default": "true", **self._answered_header({"default": True})}
+            self.tasks.offer(asked.task, Letter(*encode_message(rules["default"], headers)))
         else:
             self.tasks.end(asked.task, "failed", "nobody has answered the question in time")
 
@@ -272,6 +288,8 @@ class StandIn:
             **times,
         }
         status["usage"] = task.usage
+        if request.get("answers"):  # A worker asks this to learn whether approvers are enforced.
+            status["answers"] = []
         return {**status, **task.result, **task.snapshot, "steps": len(task.rows), "backlog": True}
 
     def steps(self, task: StoredTask, request: Fields) -> Fields:

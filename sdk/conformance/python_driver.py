@@ -11,7 +11,7 @@ import sys
 import threading
 from collections.abc import AsyncIterator
 from contextlib import nullcontext
-from dataclasses import fields, is_dataclass
+from dataclasses import asdict, dataclass, fields, is_dataclass
 from datetime import UTC, datetime
 from itertools import count
 from operator import itemgetter
@@ -31,9 +31,28 @@ from sdk.conformance.python_defaults import DEFAULTS
 from sdk.conformance.python_forms import FormPrograms
 from sdk.conformance.replay_scenarios import replay_scenario
 
+OMITTED_IF_EMPTY = (
+    "result_object",
+    "warnings",
+    "answers",
+    "answered",
+    "approvers",
+    "refusal",
+    "events",
+    "console_url",
+)
+
 objects: dict[str, Any] = {}  # the results of earlier calls, by their ids
 loops: dict[str, AsyncIterator[Any]] = {}  # the loops over these objects
 calls: dict[str, asyncio.Task[None]] = {}
+
+
+@dataclass
+class Booking:
+    """The class of an answer for the `type` "booking"."""
+
+    name: str
+    nights: int = 1
 
 
 def emit(**answer: Any) -> None:
@@ -60,7 +79,7 @@ def to_json(value: Any) -> Any:
         record = {
             name: getattr(value, name)
             for name in names
-            if name not in ("result_object", "warnings") or getattr(value, name)
+            if name not in OMITTED_IF_EMPTY or getattr(value, name)
         }
     elif is_dataclass(value):
         record = {
@@ -361,6 +380,9 @@ class Runs:
                 id=name,
                 ok=await getattr(task, request["call"])(arguments[0], try_once, *inputs, **options),
             )
+        elif request["call"] == "ask" and options.get("type") == "booking":
+            booking = await task.ask(*arguments, **{**options, "type": Booking})
+            emit(id=name, ok=asdict(booking))
         elif request["call"] == "race":
             emit(id=name, ok=await race(task, arguments))
         elif request["call"] in ("wait", "relay"):

@@ -1,9 +1,9 @@
 """A question of a function: it gets a stored answer, or ends the run.
 
 The first run that reads an answer judges it, and stores the verdict as `fits`. If the answer does
-not fit, the caller gets the question again. Later runs follow the verdict, even if their code would
-judge differently: the task may have acted on an accepted answer, and has ignored a rejected one.
-snapshots.py says how an answer reaches the next run.
+not fit, the caller gets the question again, with the reason. Later runs follow the verdict, even if
+their code would judge differently: the task may have acted on an accepted answer, and has ignored a
+rejected one. snapshots.py says how an answer reaches the next run.
 """
 
 from __future__ import annotations
@@ -13,8 +13,11 @@ import secrets
 from copy import deepcopy
 from typing import Any, Final
 
+import msgspec
+
 from mq9.client.data.sealing import new_id
 from mq9.client.data.values import encode_json
+from mq9.client.durable.endings import PAUSE_S
 from mq9.client.durable.questions import AnswerRules, AskOptions
 from mq9.client.inspection.answer_use import AnswerUse
 from mq9.client.inspection.native_limits import has_unseen_deadline
@@ -27,11 +30,11 @@ from mq9.client.replay.matching import Call
 from mq9.client.replay.notices import refusal_notice
 from mq9.client.runs.history import QUESTION, input_json
 from mq9.client.runs.run import OpenCall, Run
-from mq9.client.runs.snapshots import FITS, Asked, Snapshot
+from mq9.client.runs.snapshots import AS_JSON, FITS, Asked, Snapshot
 from mq9.client.runs.waits import Wait
 from mq9.client.tasks.refusals import false_if_refusal, has_refusal, is_refusal
-from mq9.client.tasks.task import TaskFailed
-from mq9.client.tasks.task_records import check_name, result_in
+from mq9.client.tasks.task import RetryLater, TaskFailed
+from mq9.client.tasks.task_records import ANSWERED, SEALED_REFUSAL, Answered, check_name, result_in
 from mq9.common.config import editions
 from mq9.common.files import exact_json
 
@@ -86,12 +89,26 @@ async def ask(
             # The function gets a copy, because the next question stores this answer again.
             answer = rules.converted(deepcopy(result_in(value)))
         else:
+            rules.set_refusal(_refusal(value, rules) or SEALED_REFUSAL)
             continue
+        run.on_answered(name, _record_of_answer(value))
         if rules.use.reads_text(answer) and not _was_plain_text(call, value):
             answer = false_if_refusal(answer)
         notify_of_refusal(run, call.name, answer, rules.use, _REMEDY)
         snapshot.may_have_refusals |= has_refusal(answer)
         return answer
+
+
+def _record_of_answer(value: dict[str, Any]) -> Answered:
+    """Return who has answered. Without the broker's record, only a default is known as such."""
+    return msgspec.convert(value.get(ANSWERED) or {"default": "default" in value}, Answered)
+
+
+def _refusal(value: dict[str, Any], rules: AnswerRules) -> str:
+    """Return why the present code refuses this answer if it is new, or else ""."""
+    if rules.has_approvers and ANSWERED not in value:
+        return "the broker has not confirmed that one of the approvers has answered"
+    return rules.refusal_for(result_in(value))
 
 
 def _was_plain_text(call: Call, value: dict[str, Any]) -> bool:
@@ -144,9 +161,13 @@ def _judged(asked: Asked, rules: AnswerRules) -> dict[str, Any]:
         fits = True
     elif value.get(FITS) is False:
         fits = False
-    elif asked.is_unread or asked.is_repeated:
+    elif asked.is_unread:
+        fits = not _refusal(value, rules)
+        if fits and isinstance(value["result"], str) and not rules.fits_as_sent(result_in(value)):
+            value = value | {AS_JSON: True}
+    elif asked.is_repeated and AS_JSON not in value:
         # Release 0.7 has marked no rejection in a snapshot, but has asked the question again.
-        fits = rules.accepts(result_in(value))
+        fits = rules.fits_as_sent(result_in(value))
     else:
         # An earlier run has accepted it. No row depends on it, so if it cannot
         # become a value of the present type, a new answer is better than a pause.
@@ -228,8 +249,20 @@ async def _wait_for_answer(
             run.become_durable()
     await _pause_if_text_varies(run, snapshot, opened.call)
     await run.begin_new_work()
+    if rules.has_approvers:
+        await _defer_unless_enforced(run)
     asked = _new_question(run, snapshot, opened, question=question, rules=rules)
     await run.waits.wait(Wait(question=asked), at_once=not run.is_durable)
+
+
+async def _defer_unless_enforced(run: Run) -> None:
+    """End the attempt if a broker would ignore `approvers`, and so let anybody answer."""
+    with run.dispatcher.holding():
+        reply = await run.link.read("TASK.GET", run.link.name, {"limit": 0, "answers": True})
+    if "answers" not in reply:
+        reason = "questions with approvers need the newest release on all brokers"
+        log.warning("task %s waits: %s", run.link.current.task, reason)
+        await run.defer(RetryLater(PAUSE_S, reason))
 
 
 async def _pause_if_text_varies(run: Run, snapshot: Snapshot, call: Call) -> None:

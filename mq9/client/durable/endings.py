@@ -284,8 +284,8 @@ def _is_futile(run: Run) -> bool:
 
 async def pause(link: TaskLink, mismatch: Mismatch) -> RetryLater | None:
     """Pause the task. If the broker is too old, return what the worker must report instead."""
-    if link.missing_key is not None:  # A worker of the same version can have the key.
-        return RetryLater()
+    if link.deferral is not None:  # A worker of the same version can continue later.
+        return link.deferral
     log.error(
         "task %s is paused: %s", link.current.task, summary(mismatch, is_sealed=link.is_sealed)
     )

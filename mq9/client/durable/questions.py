@@ -20,9 +20,14 @@ from mq9.client.data.wire import check_options
 from mq9.client.inspection.answer_use import AnswerUse, required_consent
 from mq9.client.tasks.inputs import received_converter
 from mq9.client.tasks.json_schemas import schema_of
+from mq9.client.tasks.task_records import SEALED_REFUSAL
+from mq9.client.tasks.unread_keys import gaps_in
+from mq9.common.config.limits import APPROVERS_MAX, REFUSAL_BYTES_MAX
 from mq9.common.files import exact_json
+from mq9.common.files.json_depth import shallow
 from mq9.errors import error
 from mq9.protocol.duration import milliseconds
+from mq9.protocol.reason import describe, short_reason
 
 _TYPES: Final = {
     "boolean": bool,
@@ -32,6 +37,9 @@ _TYPES: Final = {
     "object": dict,
     "array": list,
 }
+_NAMES_MAX: Final = 5
+# Besides ValueError, the checks of a class raise these for a bad value.
+_VALIDATION_ERRORS: Final = (ArithmeticError, AssertionError, LookupError, TypeError)
 
 
 class AskOptions(TypedDict, total=False):
@@ -40,12 +48,17 @@ class AskOptions(TypedDict, total=False):
 
     Without an answer in `timeout_s`, `ask` returns `default`. Without a default, the task fails
     then.
+
+    Only `approvers` may answer: users, and groups as `group:NAME`. A function that asks again
+    because it cannot use an answer gives its reason as `refusal`.
     """
 
     choices: Iterable[Any] | None
     type: Any
     timeout_s: Duration | None
     default: Any
+    approvers: Iterable[str] | None
+    refusal: str
 
 
 class AnswerRules:
@@ -61,7 +74,12 @@ class AnswerRules:
         self._is_boolean = kind is bool
         self._choices = _choices_of(options.get("choices"), kind)
         self._convert = _converter_for(kind)
+        self._is_sealed = is_sealed
         self.fields: dict[str, Any] = {}
+        if (approvers := options.get("approvers")) is not None:
+            self.fields["approvers"] = checked_approvers(approvers)
+        if refusal := options.get("refusal"):
+            self.set_refusal(str(refusal))
         if (timeout_s := options.get("timeout_s")) is not None:
             self.fields["timeout_ms"] = milliseconds(seconds("timeout_s", timeout_s))
         if "default" in options:
@@ -73,6 +91,15 @@ class AnswerRules:
         if name := _json_type(kind):
             self.fields["type"] = name
 
+    @property
+    def has_approvers(self) -> bool:
+        return "approvers" in self.fields
+
+    def set_refusal(self, reason: str) -> None:
+        """Tell the person with the next question why the previous answer was not accepted."""
+        shown = SEALED_REFUSAL if self._is_sealed else short_reason(reason, REFUSAL_BYTES_MAX)
+        self.fields["refusal"] = shown
+
     def fields_with_schema(self, payload_max: int) -> dict[str, Any]:
         """Return `fields` for a new question. A replay needs no schema, and derives none."""
         schema = schema_of(self._kind) if self.has_type and not self._choices else None
@@ -82,7 +109,30 @@ class AnswerRules:
         return self.fields | {"schema": schema}
 
     def accepted(self, answer: Any) -> Any:
-        """Return the answer as the function expects it. Raises ValueError if it does not fit."""
+        """Return a new answer as the function expects it. Raises ValueError if it does not fit."""
+        try:
+            json, result = self._decoded_or_parsed(answer)
+        except _VALIDATION_ERRORS as problem:
+            raise ValueError(describe(problem)) from problem
+        if self.has_type and not self._choices:
+            for gap in gaps_in(json, result, self._kind):
+                raise ValueError(
+                    f"the answer lacks {_quoted(gap.missing)}, and has the unknown "
+                    f"{_quoted(gap.unknown)} - at `{gap.place}`"
+                )
+        return result
+
+    def _decoded_or_parsed(self, answer: Any) -> tuple[Any, Any]:
+        """Return the JSON value that fits, and its result. A person can often send only text."""
+        try:
+            return answer, self._decoded(answer)
+        except ValueError:
+            json = _json_in(answer)
+            if json is answer:
+                raise
+        return json, self._decoded(json)
+
+    def _decoded(self, answer: Any) -> Any:
         for choice, plain in self._choices:
             # In Python, True == 1.
             if plain == answer and isinstance(plain, bool) == isinstance(answer, bool):
@@ -99,7 +149,7 @@ class AnswerRules:
         It is not judged again. Raises ValueError only if it cannot become a value of `type`.
         """
         with suppress(ValueError):
-            return self.accepted(answer)
+            return self._decoded_or_parsed(answer)[1]
         if self._is_boolean:  # A release has added the type.
             return required_consent(answer)
         if self.has_type and self._convert is not None:
@@ -108,15 +158,66 @@ class AnswerRules:
 
     def accepts(self, answer: Any) -> bool:
         """Whether `accepted` returns a value."""
+        return not self.refusal_for(answer)
+
+    def refusal_for(self, answer: Any) -> str:
+        """Return why a new answer does not fit, or "" if it does."""
         try:
             self.accepted(answer)
+        except ValueError as problem:
+            return refusal_of(problem)
+        return ""
+
+    def fits_as_sent(self, answer: Any) -> bool:
+        """Whether the answer itself has the type. Up to release 0.10, this was the only test."""
+        try:
+            self._decoded(answer)
         except ValueError:
             return False
         return True
 
     def has_declared_form(self, answer: Any) -> bool:
         """Whether the answer fits `type` and `choices`. What the source shows does not count."""
-        return self.accepts(answer) or not (self.has_type or self._choices)
+        return self.fits_as_sent(answer) or not (self.has_type or self._choices)
+
+
+def checked_approvers(approvers: Iterable[str]) -> list[str]:
+    """Return the option `approvers` as a list. Raises INVALID_REQUEST.
+
+    An empty list is an error, because a lookup that has found nobody must not let everybody answer.
+    """
+    is_list = isinstance(approvers, Iterable) and not isinstance(approvers, str)
+    names = list(approvers) if is_list else []
+    are_names = all(isinstance(name, str) and name for name in names)
+    if not (are_names and 0 < len(names) <= APPROVERS_MAX):
+        reason = f"`approvers` must be a list of 1 to {APPROVERS_MAX} users, or `group:NAME`"
+        raise error("INVALID_REQUEST", reason=reason)
+    return names
+
+
+def refusal_of(problem: ValueError) -> str:
+    """Return the text for a person about the error with which a type has refused an answer."""
+    if not hasattr(problem, "from_exception_data"):
+        return str(problem) or SEALED_REFUSAL
+    # The text of pydantic's ValidationError is for programmers, with codes and links.
+    validation: Any = problem
+    return "; ".join(
+        f"{'.'.join(map(str, each['loc']))}: {each['msg']}".removeprefix(": ")
+        for each in validation.errors()
+    )
+
+
+def _json_in(answer: Any) -> Any:
+    """Return the JSON in a text, with all digits of its numbers, or else the answer itself."""
+    if isinstance(answer, str):
+        with suppress(ValueError, RecursionError):
+            return exact_json.decode(shallow(answer.removeprefix("\ufeff")).encode())
+    return answer
+
+
+def _quoted(names: list[str]) -> str:
+    """Return the first names, so that a refusal has room for both lists."""
+    return ", ".join(f"`{name:.60}`" for name in names[:_NAMES_MAX])
 
 
 def _converter_for(kind: Any) -> Callable[[Any], Any] | None:

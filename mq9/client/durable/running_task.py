@@ -91,7 +91,7 @@ from mq9.client.tasks.inputs import result_converter
 from mq9.client.tasks.refusals import is_refusal
 from mq9.client.tasks.relay import Relay
 from mq9.client.tasks.task import GENERATION_MAX, WAIT_S, RetryLater, Task, TaskFailed
-from mq9.client.tasks.task_records import check_name
+from mq9.client.tasks.task_records import Answered, check_name
 from mq9.client.transport.retry import Closed
 from mq9.errors import DeliveryLost, Forbidden, Mq9Error, TaskEnded, error
 from mq9.protocol.address import public_address
@@ -383,6 +383,8 @@ class RunningTask:
 
         The run ends here. When the answer has arrived, the function starts again, and this call
         returns the answer. Without a `name`, the question must be the same in each run.
+
+        With `approvers=["ana", "group:finance"]`, the broker lets only these users answer.
         """
         self.link.check_running("ask")
         with self.link.own_call():
@@ -471,16 +473,35 @@ class RunningTask:
 
     @awaited
     async def approve(
-        self, question: Any, *, name: str | None = None, timeout_s: Duration | None = None
+        self,
+        question: Any,
+        *,
+        name: str | None = None,
+        timeout_s: Duration | None = None,
+        approvers: Iterable[str] | None = None,
     ) -> bool:
         """Ask the caller for a yes or no: `if await task.approve("Refund?", timeout_s=3600): ...`
 
         Returns False for a no, and if `timeout_s` passes without an answer. An answer belongs only
-        to the identical question, also with a `name`.
+        to the identical question, also with a `name`. `approvers` is as in `ask`.
         """
         self.link.check_running("approve")
         with self.link.own_call():
-            return await approval.approve(self.open_run(), self._stored, question, name, timeout_s)
+            return await approval.approve(
+                self.open_run(),
+                self._stored,
+                question,
+                name,
+                timeout_s=timeout_s,
+                approvers=approvers,
+            )
+
+    def last_answer(self, name: str | None = None) -> Answered | None:
+        """Return who has given the latest answer of `ask` or `approve`, the same in each replay.
+
+        `name` selects a question. Returns None before the first answer, and after `save`.
+        """
+        return None if self._run is None else self._run.answers.get(name)
 
     @awaited
     async def now(self) -> datetime:
@@ -671,6 +692,7 @@ class RunningTask:
             self._stored.value = self._snapshot  # Then a wait stores the snapshot as it is.
         # Count calls and causes anew, as a run does that starts from the snapshot.
         run.replay.matcher.keys.restart()
+        run.answers.clear()
         current_branch.set(branch_of(self.link)._replace(last=None))
 
     async def _store_snapshot(self, run: Run, value: msgspec.Raw) -> None:

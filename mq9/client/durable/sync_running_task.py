@@ -67,7 +67,7 @@ from mq9.client.runtime.background import running_loop
 from mq9.client.runtime.green import Handover
 from mq9.client.tasks.sync_task import SyncTask, Wait, iterate
 from mq9.client.tasks.task import RetryLater
-from mq9.client.tasks.task_records import Part
+from mq9.client.tasks.task_records import Answered, Part
 
 Params = ParamSpec("Params")
 Item = TypeVar("Item")
@@ -431,10 +431,21 @@ class SyncRunningTask:
 
     @checked
     def approve(
-        self, question: Any, *, name: str | None = None, timeout_s: Duration | None = None
+        self,
+        question: Any,
+        *,
+        name: str | None = None,
+        timeout_s: Duration | None = None,
+        approvers: Iterable[str] | None = None,
     ) -> bool:
         """Ask the caller for a yes or no; see `RunningTask.approve`."""
-        return self._wait(self._task.approve(question, name=name, timeout_s=timeout_s))
+        return self._wait(
+            self._task.approve(question, name=name, timeout_s=timeout_s, approvers=approvers)
+        )
+
+    def last_answer(self, name: str | None = None) -> Answered | None:
+        """Return who has given the latest answer; see `RunningTask.last_answer`."""
+        return self._task.last_answer(name)
 
     @checked
     def now(self) -> datetime:

@@ -5,17 +5,23 @@ docs/reference/scheduling.md has the rules.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import Final
+
 import msgspec
 
 from mq9.client.requests.agent_addresses import finds_agent
 from mq9.client.requests.commands import CommandClient
+from mq9.errors import error
+
+_DEFAULT_EVENT: Final = "mailbox.work_waiting"
 
 
 class Webhook(msgspec.Struct, frozen=True):
     """The webhook of a mailbox. The broker signs its calls with `secret`.
 
     `last_ms` is the time of the last call, in milliseconds since 1970. `problem` says why this call
-    has failed.
+    has failed. `events` is empty if the broker calls only for waiting work.
     """
 
     url: str
@@ -24,6 +30,8 @@ class Webhook(msgspec.Struct, frozen=True):
     failures: int = 0
     last_ms: int = 0
     problem: str = ""
+    events: list[str] = []
+    console_url: str = ""
 
     def __repr__(self) -> str:
         """Show the fields without the secret, because programs write records to their logs."""
@@ -42,19 +50,30 @@ class WebhookCommands(CommandClient):
         url: str,
         *,
         secret: str | None = None,
+        events: Iterable[str] | None = None,
+        console_url: str | None = None,
         timeout_s: float | None = None,
     ) -> Webhook:
         """Set or replace the webhook of a mailbox.
 
-        Without `secret`, the mailbox keeps its secret, or gets a new one.
+        Without `secret`, the mailbox keeps its secret, or gets a new one. `events` selects the
+        calls: `mailbox.work_waiting`, which is the default, and `task.question_asked`. The latter
+        needs `console_url`, with which the link to the question begins.
         """
-        reply = await self.command(
-            "WEBHOOK.SET",
-            mail_address,
-            fields={"url": str(url), "secret": secret},
-            timeout_s=timeout_s,
-        )
-        return msgspec.convert(reply["webhook"], Webhook)
+        if isinstance(events, str):
+            raise error("INVALID_REQUEST", reason="`events` must be a list")
+        names = None if events is None else list(events)
+        fields = {"url": str(url), "secret": secret, "events": names, "console_url": console_url}
+        reply = await self.command("WEBHOOK.SET", mail_address, fields=fields, timeout_s=timeout_s)
+        webhook = msgspec.convert(reply["webhook"], Webhook)
+        has_other_events = names is not None and set(names) != {_DEFAULT_EVENT}
+        if has_other_events and not webhook.events:
+            reason = (
+                "webhooks with `events` need the newest release on all brokers; this one is set, "
+                "but is called only for waiting work"
+            )
+            raise error("UNAVAILABLE", reason=reason)
+        return webhook
 
     async def webhook_get(self, mail_address: str, *, timeout_s: float | None = None) -> Webhook:
         """Return the webhook of a mailbox. Raises NotFound."""

@@ -71,6 +71,7 @@ from mq9.client.runs.task_link import TaskLink
 from mq9.client.runs.waits import Wait, Waits
 from mq9.client.runtime.background import running_loop
 from mq9.client.tasks.task import RetryLater, TaskFailed
+from mq9.client.tasks.task_records import Answered
 from mq9.common.config.limits import KEY_BYTES_MAX
 from mq9.errors import Mq9Error
 from mq9.protocol.reason import short_reason
@@ -206,6 +207,8 @@ class Run:
         )
         self.writer = RowWriter(link, store, waits)
         self.warnings: list[str] = []
+        # Who has given the latest answer for each name of a question, and under None for any name.
+        self.answers: dict[str | None, Answered] = {}
         # The calls that the function has made before it read its snapshot.
         self.before_snapshot: list[Call] = []
         # The messages that earlier runs have sent; see sends.py.
@@ -248,11 +251,20 @@ class Run:
         return self.is_collecting or (not self.has_new_work and self.replay.is_behind())
 
     async def stop_for_key(self, failure: Mq9Error) -> NoReturn:
-        """End the run as a pause does: the function could take the error for a call's outcome."""
+        """Leave the task to another worker, because this one lacks a key."""
         self.link.missing_key = failure
         self.become_durable()
-        self.dispatcher.stop(Mismatch(TYPE, detail=public_reason(failure)))
+        await self.defer(RetryLater(reason=public_reason(failure)))
+
+    async def defer(self, deferral: RetryLater) -> NoReturn:
+        """End the run as a pause does: the function could take an error for a call's outcome."""
+        self.link.deferral = deferral
+        self.dispatcher.stop(Mismatch(TYPE, detail=deferral.reason))
         await self.waits.halt()
+
+    def on_answered(self, name: str | None, answered: Answered) -> None:
+        """The function gets the answer to a question."""
+        self.answers[None] = self.answers[name] = answered
 
     def stop_for_dropped_question(self) -> None:
         """Pause the task if the function may have taken a question without `await` for a yes.

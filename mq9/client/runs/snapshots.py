@@ -17,6 +17,7 @@ moves the answers into rows. Clients of earlier releases know only the first thr
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final, TypeGuard
@@ -31,6 +32,7 @@ from mq9.client.runs.history import unnamed_question
 from mq9.client.runs.step_store import result_value
 from mq9.client.runs.task_link import TaskLink
 from mq9.client.tasks.refusals import refusal_paths, with_refusals
+from mq9.client.tasks.task_records import ANSWERED, Answered
 from mq9.common.files import exact_json
 from mq9.errors import error
 
@@ -39,6 +41,8 @@ BASE64: Final = "base64"  # This marks an answer that is bytes.
 DEFAULT: Final = "default"  # This marks an answer that the broker has given at the deadline.
 # This field of an answer's value says whether the run that judged the answer accepted it.
 FITS: Final = "fits"
+# This field says that the answer is a text, and that only the JSON in it has fitted.
+AS_JSON: Final = "as_json"
 CONTINUED: Final = "mq9-continued"  # The first message has this header if the task has waited.
 _DEPTH_MAX: Final = 3
 _ITEMS_MAX: Final = 20
@@ -60,6 +64,8 @@ class Marks(msgspec.Struct, omit_defaults=True):
     call: int = 0  # The id of its call in the journal.
     unread: bool = False  # No run has judged the answer.
     unfit: bool = False  # A run has rejected the answer.
+    as_json: bool = False  # A run has accepted the JSON in the text of the answer.
+    answered: dict[str, Any] | None = None  # The broker's record of who has answered.
 
 
 @dataclass(slots=True, eq=False)
@@ -104,7 +110,10 @@ class Asked:
         marks.saved = self.is_saved or (is_saving and self.is_used)
         marks.call = self.call
         marks.unread = self.is_unread
-        marks.unfit = row.value is not None and row.value.get(FITS) is False
+        value = row.value or {}
+        marks.unfit = value.get(FITS) is False
+        marks.as_json = AS_JSON in value
+        marks.answered = value.get(ANSWERED)
         return marks
 
 
@@ -259,6 +268,11 @@ def _take_answer(link: TaskLink, asked: Asked) -> None:
     value = result_value(exact_value(message), "answer")
     if not link.is_sealed and header(message.headers, "mq9-default"):
         value["default"] = True
+    if record := header(message.headers, "mq9-answered"):
+        # A broker of release 0.10 passes on whatever the sender has put into this header.
+        with suppress(ValueError):
+            msgspec.json.decode(record, type=Answered)
+            value[ANSWERED] = msgspec.json.decode(record)
     asked.row.value = value
     asked.until_ms = 0
     asked.time_ms = message.create_time_ms
@@ -282,6 +296,10 @@ def _questions_in(record: dict[str, Any], secret: str) -> list[Asked]:
                 row.value["default"] = True
             if marks.unfit:
                 row.value[FITS] = False
+            if marks.as_json:
+                row.value[AS_JSON] = True
+            if marks.answered is not None:
+                row.value[ANSWERED] = marks.answered
         asked = Asked(question, row, marks.until_ms, call=marks.call, is_saved=marks.saved)
         # A durable run moves each answer that it has judged into a row.
         asked.is_unread = marks.unread or (bool(marks.call) and not marks.saved)

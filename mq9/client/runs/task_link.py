@@ -32,6 +32,7 @@ from mq9.client.requests.commands import CommandClient
 from mq9.client.requests.objects import read_file
 from mq9.client.runs.live_output import BATCH_S
 from mq9.client.runs.unawaited import UnawaitedCalls
+from mq9.client.tasks.status import RetryLater
 from mq9.client.transport.retry import Closed, backoff_s
 from mq9.common.files import exact_json
 from mq9.errors import DeliveryLost, Mq9Error, RequestError, TaskEnded, UnavailableError, error
@@ -76,6 +77,7 @@ class TaskLink:
 
     worker = WorkerState()
     missing_key: Mq9Error | None = None  # The run has stopped, because the worker lacks a key.
+    deferral: RetryLater | None = None  # The run has stopped, and its task comes again later.
     # An error would undo or repeat work, so the task also waits for the key of a recipient.
     needs_recipients = False
     # After each of these errors, the next attempt waits at least this long.

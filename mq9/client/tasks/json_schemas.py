@@ -30,7 +30,7 @@ def schema_of(kind: Any) -> dict[str, Any] | None:
         log.debug("%r has no JSON Schema: %s", kind, failure)
         return None
     schema: dict[str, Any] = exact_json.decode(json)
-    if len(json) > _BYTES_MAX or schema.keys() <= {"type"}:
+    if len(json) > _BYTES_MAX or schema.keys() <= {"type", "$comment"}:
         return None
     for field in _all_fields(schema):
         if any(each.get("writeOnly") for each in _alternatives(field, schema)):  # A SecretStr.
@@ -67,8 +67,9 @@ def _alternatives(field: dict[str, Any], schema: dict[str, Any]) -> list[dict[st
 
 
 def _generate(kind: Any) -> dict[str, Any]:
+    """Generate the schema. A field that has none gets the empty one, so that the others stay."""
     if not is_pydantic(kind):
-        return msgspec.json.schema(kind)
+        return msgspec.json.schema(kind, schema_hook=_schema_of_custom_class)
     # The library is optional, but the program has imported it.
     from pydantic import TypeAdapter  # noqa: PLC0415
     from pydantic.json_schema import GenerateJsonSchema  # noqa: PLC0415
@@ -77,7 +78,15 @@ def _generate(kind: Any) -> dict[str, Any]:
         def emit_warning(self, kind: str, detail: str) -> None:
             """The program has not asked for this schema, so it gets no warnings about it."""
 
+        def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> dict[str, Any]:
+            return {}
+
     return TypeAdapter(kind).json_schema(schema_generator=Quiet)
+
+
+def _schema_of_custom_class(_kind: type) -> dict[str, Any]:
+    """Permit any value. msgspec would take an empty result for the lack of a schema."""
+    return {"$comment": "This class has no schema."}
 
 
 def _with_root_inlined(schema: dict[str, Any]) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from mq9.client.data.times import Duration, Moment, moment_s
+from mq9.client.tasks.task_records import Answered
 from mq9.common.config.limits import DELAY_S_MAX
 from mq9.errors import Mq9Error
 from mq9.protocol import task_states
@@ -116,6 +117,7 @@ class TaskStatus(msgspec.Struct, frozen=True):
     - `unread_signals` are the signals that a finished task has accepted and never read.
     - `usage` counts the calls of language models, also those of its subtasks.
     - `routing` says why a task for a `Capability` has gone to its agent.
+    - `answers` says who has answered its questions, the oldest first.
     """
 
     id: str
@@ -142,6 +144,7 @@ class TaskStatus(msgspec.Struct, frozen=True):
     input_preview: str = ""  # Only lists have this.
     pause: TaskPause | None = None
     warnings: int = 0  # The number of stored replay warnings; `Task.steps` has their texts.
+    answers: list[Answered] = []
 
     @property
     def has_ended(self) -> bool:

@@ -84,9 +84,11 @@ class SyncTask:
         """Change when a delayed task is due; see `Task.move`."""
         return self._wait(self._task.move(delay_s=delay_s, at=at))
 
-    def answer(self, payload: Payload, *, question: Question | str | None = None) -> bool:
+    def answer(
+        self, payload: Payload, *, question: Question | str | None = None, on_behalf_of: str = ""
+    ) -> bool:
         """Answer the question of the worker; see `Task.answer`."""
-        return self._wait(self._task.answer(payload, question=question))
+        return self._wait(self._task.answer(payload, question=question, on_behalf_of=on_behalf_of))
 
     def input(self) -> Any:
         """Return what the caller has submitted; see `Task.input`."""

@@ -314,16 +314,23 @@ class Task:
         self.question = None if self.asked is None else self.asked.value
         return self.asked is not None
 
-    async def answer(self, payload: Payload, *, question: Question | str | None = None) -> bool:
+    async def answer(
+        self, payload: Payload, *, question: Question | str | None = None, on_behalf_of: str = ""
+    ) -> bool:
         """Answer the worker's question: the latest one, or that of the last event from `events`.
 
         If only a subtask asks, this answers its question. If several do, it needs `question`, which
         selects one from `stream` or `tree`; its `id` is enough.
 
         Returns False if the task does not wait for this answer any more, for example because
-        somebody else has answered.
+        somebody else has answered. Raises Forbidden if the question has approvers, and the user of
+        this client is none of them. The task stores `on_behalf_of` as the claim of this user that
+        it answers for that person.
         """
-        status = await self.reader.get(limit=0)
+        if on_behalf_of:
+            status = await self._status_for_claim(on_behalf_of)
+        else:
+            status = await self.reader.get(limit=0)
         # A question stays open while other branches run, and the task is then `working`. This is
         # the generation of such a question, or 0.
         asked_at = status.get("question_id", 0)
@@ -338,7 +345,7 @@ class Task:
             question_id = question.id if isinstance(question, Question) else question
             own = match_own_question(question_id)
             if not own:
-                return await self._answer_subtask(question_id, payload)
+                return await self._answer_subtask(question_id, payload, on_behalf_of)
             expected = int(own[1])
 
         if asked_at and (not expected or expected >= asked_at):
@@ -357,11 +364,23 @@ class Task:
             "mq9-task": status.get("task", self.reader.name),
             "mq9-if-generation": str(generation),
         }
+        if on_behalf_of:
+            headers["mq9-on-behalf-of"] = on_behalf_of
         try:
             await self._client.post(self.reader.address, payload, options, headers, None, head)
         except (TaskChanged, TaskEnded):
             return False
         return True
+
+    async def _status_for_claim(self, on_behalf_of: str) -> dict[str, Any]:
+        """Return the status, or raise an error if the broker would not store this claim."""
+        if not isinstance(on_behalf_of, str) or "\r" in on_behalf_of or "\n" in on_behalf_of:
+            raise error("INVALID_REQUEST", reason="`on_behalf_of` must be one line of text")
+        status = await self.reader.get(limit=0, answers=True)
+        if "answers" not in status:
+            reason = "answers with `on_behalf_of` need the newest release on all brokers"
+            raise error("UNAVAILABLE", reason=reason)
+        return status
 
     def _sealing_of_answer(self, question_event: Any) -> tuple[SendOptions, Head | None]:
         """Return the options and the envelope head for the answer to this question."""
@@ -395,11 +414,13 @@ class Task:
             raise error("INVALID_REQUEST", reason=reason)
         return next(iter(questions), None)
 
-    async def _answer_subtask(self, question_id: str, payload: Payload) -> bool:
+    async def _answer_subtask(self, question_id: str, payload: Payload, on_behalf_of: str) -> bool:
         if not question_id:  # An empty id would answer any question.
             raise _unknown_question(question_id)
         json = encode_json(payload, "answer")
         fields: dict[str, Any] = {"id": question_id, "answer": msgspec.Raw(json)}
+        if on_behalf_of:
+            fields["on_behalf_of"] = on_behalf_of
         if self.reader.seal is None:
             self._client.sealer.plain_sends.warn_in_sealed_task(self.reader.address)
         else:

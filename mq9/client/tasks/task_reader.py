@@ -32,7 +32,7 @@ from mq9.client.tasks.status import (
     TaskStatus,
     task_status,
 )
-from mq9.client.tasks.task_records import Part, Question
+from mq9.client.tasks.task_records import SEALED_REFUSAL, Part, Question
 from mq9.client.transport.retry import Closed
 from mq9.common.files import exact_json
 from mq9.errors import Mq9Error, RequestTimeout, UnavailableError, error
@@ -152,8 +152,8 @@ class TaskReader:
             fields["id"],
             exact_json.for_program(value),
             self.seal.agent,
-            deadline_ms=fields.get("deadline_ms") or 0,
             schema=exact_json.for_program(schema),
+            **_rules_of_broker(fields),
         )
 
     def _question_of_subtask(self, fields: dict[str, Any], seal: TaskSeal) -> Question | None:
@@ -168,9 +168,8 @@ class TaskReader:
         asker = TaskSeal(opened.head.to, opened.head.id, opened.sender)
         if self.askers.setdefault(fields["id"], asker) != asker:
             return None
-        deadline_ms = fields.get("deadline_ms") or 0
         return Question(
-            fields["id"], exact_json.for_program(value), opened.sender, deadline_ms=deadline_ms
+            fields["id"], exact_json.for_program(value), opened.sender, **_rules_of_broker(fields)
         )
 
     async def completed(self, timeout_s: float | None) -> tuple[TaskStatus, bool]:
@@ -308,6 +307,18 @@ class TaskReader:
             )
             return str(reply["waiting"]["text"])
         return ""
+
+
+def _rules_of_broker(fields: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields of a sealed question that are not sealed.
+
+    The broker could invent a refusal that advises the person, so only its presence counts.
+    """
+    return {
+        "deadline_ms": fields.get("deadline_ms") or 0,
+        "approvers": fields.get("approvers") or [],
+        "refusal": SEALED_REFUSAL if fields.get("refusal") else "",
+    }
 
 
 def split_id(id: str, form: str) -> tuple[str, str, str, str]:  # noqa: A002

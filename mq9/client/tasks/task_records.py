@@ -17,11 +17,31 @@ from mq9.errors import error
 from mq9.protocol.labels import TEXT
 from mq9.protocol.usage import Usage
 
+# This field of an answer's value has the JSON of the header `mq9-answered`.
+ANSWERED: Final = "answered"
+# The real reason would show a part of a sealed answer to the broker.
+SEALED_REFUSAL: Final = "the answer does not fit the question"
 # See docs/design/replay.md#journal.
 _VALUE_FIELDS: Final = frozenset({
     "result", "bytes", "parts", "default", "id", "node", "reason", "state", "candidates",
     "exception", "nested_keys", "fits", "unfit", "types", "subclasses", "class", "base", "$sealed",
+    "answered", "as_json",
 })  # fmt: skip
+
+
+class Answered(msgspec.Struct, frozen=True):
+    """Who has answered a question, and when.
+
+    `user` is the authenticated user, and empty for an anonymous client. `on_behalf_of` is the
+    person for whom that user says it has answered; the broker has not checked this claim. With
+    `is_default`, the deadline has given the answer. `time_ms` is 0 if a broker or a worker of an
+    earlier release has left no record.
+    """
+
+    user: str = ""
+    time_ms: int = 0
+    on_behalf_of: str = ""
+    is_default: bool = msgspec.field(default=False, name="default")
 
 
 class Question(msgspec.Struct, frozen=True):
@@ -31,6 +51,9 @@ class Question(msgspec.Struct, frozen=True):
 
     The answer must be one of `choices`, if there are any, and have the JSON type `type`, if it is
     not empty. `schema` is its JSON Schema, if the agent has sent one.
+
+    If there are `approvers`, only these users and groups may answer. `refusal` says why the agent
+    has not accepted the previous answer.
     """
 
     id: str
@@ -41,6 +64,8 @@ class Question(msgspec.Struct, frozen=True):
     default: Any = None
     deadline_ms: int = 0
     schema: dict[str, Any] | None = None
+    approvers: list[str] = []
+    refusal: str = ""
 
 
 class TaskNode(msgspec.Struct, frozen=True):
@@ -86,7 +111,7 @@ class Step(msgspec.Struct, frozen=True):
     `kind` is `step`, `failure` (of one try), `sleep`, `wait` (for a signal), `signal`, `answer`,
     `subtask`, `result` (of a subtask), `send`, `cleanup` or `checkpoint` (of a framework). Of a
     sealed task, `name` is a hash, and there is no result. A `warning` of a replay has its text in
-    `error`. A `repair` is an operator's decision.
+    `error`. A `repair` is an operator's decision. `answered` says who has given an `answer`.
     """
 
     number: int
@@ -100,6 +125,7 @@ class Step(msgspec.Struct, frozen=True):
     result: Any = None
     model: str = ""
     usage: Usage = Usage()
+    answered: Answered | None = None
 
 
 def step_from(fields: dict[str, Any]) -> Step:
@@ -112,6 +138,9 @@ def step_from(fields: dict[str, Any]) -> Step:
     if isinstance(value, dict) and value.keys() <= _VALUE_FIELDS:
         with suppress(KeyError, TypeError, ValueError):
             result = result_in(value)
+    if isinstance(value, dict) and fields["kind"] == "answer":
+        with suppress(KeyError, ValueError):
+            fields = {**fields, "answered": msgspec.convert(value[ANSWERED], Answered)}
     return msgspec.convert({**fields, "result": exact_json.for_program(result)}, Step)
 
 
