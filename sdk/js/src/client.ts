@@ -31,7 +31,7 @@ import {
 } from "./registry-watch.js";
 import type { ReplayOptions } from "./replay/machine.js";
 import { checkReplay, type Difference } from "./replay-check.js";
-import type { CallOptions } from "./retry.js";
+import { type CallOptions, GRACE_MS } from "./retry.js";
 import {
   NAME_DEFAULT,
   type Schedule,
@@ -452,7 +452,7 @@ export class Client extends CommandClient {
     });
     await Promise.race([this.#finishWork(), late]);
     clearTimeout(timer);
-    await this.close();
+    await this.#close(GRACE_MS);
   }
 
   async #finishWork(): Promise<void> {
@@ -466,9 +466,13 @@ export class Client extends CommandClient {
   }
 
   /** Close now, and return unacknowledged messages to their groups. */
-  async close(): Promise<void> {
+  close(): Promise<void> {
+    return this.#close(CLOSE_TIMEOUT_MS);
+  }
+
+  async #close(timeoutMs: number): Promise<void> {
     if (!this.isClosing && !this.connection.isClosed) {
-      const limit = setTimeout(() => void this.connection.close(), CLOSE_TIMEOUT_MS);
+      const limit = setTimeout(() => void this.connection.close(), timeoutMs);
       await Promise.all([...this.#consumers].map((consumer) => consumer.stop()));
       await this.#inboxes.close(false);
       await this.#closeReaders();

@@ -175,6 +175,7 @@ export class CommandClient {
   readonly names = new Names(
     async (name, options) =>
       (await this.#command("AGENT.RESOLVE", [], { name }, options)).mail_address,
+    (lookup, timeoutMs) => this.waitFor(lookup, timeoutMs),
   );
   /** @internal */
   readonly objects = new Objects(
@@ -234,6 +235,11 @@ export class CommandClient {
   /** The number of connections so far: 1 after connecting, and one more after each reconnect. */
   get generation(): number {
     return this.connection.generation;
+  }
+
+  /** See `Connection.waitFor`. @internal */
+  waitFor<T>(requests: Promise<T>, timeoutMs: number): Promise<T> {
+    return this.connection.waitFor(requests, timeoutMs);
   }
 
   #attempts(options: CallOptions, waitMs = 0): Attempts {
@@ -312,26 +318,26 @@ export class CommandClient {
     return this.names.use(String(mailAddress), options, (address) => {
       const used = this.ownAgents.complete(address);
       return run(address).catch(async (failure) => {
-        if (!isError(failure, "MAILBOX_NOT_FOUND") || !(await this.#learnsToken(address, used)))
-          throw failure;
+        const isMissing = isError(failure, "MAILBOX_NOT_FOUND");
+        if (!isMissing || !(await this.#learnsToken(address, used, options))) throw failure;
         return run(address);
       });
     });
   }
 
   /** Whether there is a better address than `used`, which has failed. A concurrent call may have found it. */
-  async #learnsToken(address: string, used: string): Promise<boolean> {
-    return (await this.openWithKey(address)) || this.ownAgents.complete(address) !== used;
+  async #learnsToken(address: string, used: string, options: CallOptions): Promise<boolean> {
+    return (await this.openWithKey(address, options)) || this.ownAgents.complete(address) !== used;
   }
 
   /** Whether the agent key opens this mailbox, and the client did not know it. @internal */
-  async openWithKey(address: string): Promise<boolean> {
+  async openWithKey(address: string, { timeoutMs, signal }: CallOptions): Promise<boolean> {
     const key = await knownKey();
     if (!key || !address || address.includes("~") || this.ownAgents.complete(address) !== address)
       return false;
     for (const complete of derivedAddresses(key, address)) {
       try {
-        await this.exactMailboxInfo(complete);
+        await this.exactMailboxInfo(complete, { timeoutMs, signal });
       } catch (failure) {
         if (failure instanceof NotFound || failure instanceof Forbidden) continue;
         throw failure;
@@ -437,8 +443,8 @@ export class CommandClient {
   }
 
   /** Return the state of a mailbox, without trying the agent key. @internal */
-  async exactMailboxInfo(mailAddress: string): Promise<MailboxInfo> {
-    return mailboxInfo(await this.#command("MAILBOX.INFO", [mailAddress], {}, {}));
+  async exactMailboxInfo(mailAddress: string, options: CallOptions = {}): Promise<MailboxInfo> {
+    return mailboxInfo(await this.#command("MAILBOX.INFO", [mailAddress], {}, options));
   }
 
   /** Change these settings of a mailbox, and keep the others. Returns what `mailboxInfo` returns. Throws NotFound. */
@@ -483,7 +489,7 @@ export class CommandClient {
       );
     } catch (failure) {
       if (!(failure instanceof NotFound)) throw failure;
-      if (await this.#learnsToken(mailAddress, used))
+      if (await this.#learnsToken(mailAddress, used, options))
         await this.#removeMailbox(mailAddress, options);
       else if (!attempts.responsesLost) throw failure; // otherwise that attempt has removed it
     }
@@ -948,7 +954,7 @@ export class CommandClient {
     if (!this.ownAgents.hasForgotten) return send(body);
     const address = String(body.mailbox || (await this.names.lookUp(body.name ?? "", options)));
     if (address.includes("@")) return send(body);
-    await this.openWithKey(address).catch((failure) => {
+    await this.openWithKey(address, options).catch((failure) => {
       if (!(failure instanceof RequestError)) throw failure; // the name of a new agent can be an invalid address
     });
     const isOwn = this.ownAgents.has(address);

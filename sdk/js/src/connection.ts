@@ -21,7 +21,7 @@ import { type ConnectionListener, type Health, HealthTracker } from "./health.js
 import type { Link } from "./link.js";
 import { LinkSilent, LinkWatcher } from "./link-watcher.js";
 import { STAGGER_MS } from "./race.js";
-import { type Attempts, Closed, Event, LinkRejected, ResponseLost } from "./retry.js";
+import { Attempts, Closed, Event, LinkRejected, ResponseLost } from "./retry.js";
 import { newToken, randomHex } from "./wire.js";
 
 const TENANT = /^[a-z0-9]{1,32}$/;
@@ -368,6 +368,16 @@ export class Connection {
     attempts.setBlocked(() => this.#tracker.notConnected);
     await attempts.wait<void>((resolve) => this.#connected.wait().then(resolve));
     attempts.setBlocked();
+  }
+
+  /**
+   * Wait for requests that must go on, or that other calls share. After `timeoutMs`, throws the
+   * error that a request with this deadline would get.
+   */
+  waitFor<T>(requests: Promise<T>, timeoutMs: number): Promise<T> {
+    const attempts = new Attempts(timeoutMs, this);
+    attempts.setBlocked(() => (this.#connected.isSet ? undefined : this.#tracker.notConnected));
+    return attempts.follow(requests);
   }
 
   /** Publish a message that gets no reply. Returns false if the client is not connected. */

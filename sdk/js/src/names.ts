@@ -13,7 +13,11 @@ export class Names {
   readonly lookups = new Map<string, Promise<string>>();
   readonly #addresses = new Map<string, string>();
 
-  constructor(private readonly ask: (name: string, options: CallOptions) => Promise<string>) {}
+  /** `waitFor` gives a call its own deadline for the request of another one. */
+  constructor(
+    private readonly ask: (name: string, options: CallOptions) => Promise<string>,
+    private readonly waitFor: (lookup: Promise<string>, timeoutMs: number) => Promise<string>,
+  ) {}
 
   /** The address, as far as the client knows it. */
   known(text: string): string {
@@ -66,7 +70,9 @@ export class Names {
   lookUp(text: string, { timeoutMs, signal }: CallOptions): Promise<string> {
     return new Promise((resolve, reject) => {
       signal?.throwIfAborted();
-      const lookup = this.lookups.get(text) ?? this.#resolve(text, timeoutMs);
+      const shared = this.lookups.get(text);
+      const lookup = shared ?? this.#resolve(text, timeoutMs);
+      if (shared && timeoutMs !== undefined) this.waitFor(shared, timeoutMs).catch(reject);
       this.lookups.set(text, lookup);
       const onAbort = () => reject(signal?.reason);
       signal?.addEventListener("abort", onAbort);

@@ -65,6 +65,9 @@ export interface Uploader {
   repeat(request: () => Promise<unknown>): Promise<unknown>;
 }
 
+/** Makes a request, once or several times. @internal */
+export type Repeater = <T>(request: () => Promise<T>) => Promise<T>;
+
 /** Returns one part as the broker has it. */
 type GetPart = (part: number) => Promise<Uint8Array<ArrayBuffer>>;
 
@@ -204,7 +207,7 @@ export class Objects {
   }
 
   /** The content of an object. Reading it throws DATA_DAMAGED if it differs from the reference, at the latest at its end. */
-  content(reference: Reference): Content {
+  content(reference: Reference, repeat: Repeater = (request) => request()): Content {
     const get = async (part: number, options: CallOptions) => {
       const reply = await this.#inTurn(
         subject("OBJECT.GET", reference.mailbox),
@@ -215,19 +218,19 @@ export class Objects {
     };
     return {
       size: reference.size,
-      chunks: (options) => download(reference, (part) => get(part, options)),
+      chunks: (options) => download(reference, (part) => repeat(() => get(part, options))),
     };
   }
 
   /** The value with an Attachment for each reference in it. */
-  withFiles(value: unknown): unknown {
-    if (Array.isArray(value)) return value.map((item) => this.withFiles(item));
+  withFiles(value: unknown, repeat?: Repeater): unknown {
+    if (Array.isArray(value)) return value.map((item) => this.withFiles(item, repeat));
     if (typeof value !== "object" || value === null || value instanceof Uint8Array) return value;
     if (value instanceof LargeDecimal) return value;
     const reference = fileIn(value);
-    if (reference) return Attachment.received(this.content(reference), reference);
+    if (reference) return Attachment.received(this.content(reference, repeat), reference);
     return Object.fromEntries(
-      Object.entries(value).map(([name, item]) => [name, this.withFiles(item)]),
+      Object.entries(value).map(([name, item]) => [name, this.withFiles(item, repeat)]),
     );
   }
 

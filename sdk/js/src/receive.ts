@@ -21,7 +21,7 @@ import { Lease, type LeaseKeeper, nowS } from "./leases.js";
 import { ACKNOWLEDGED, type Address, type Message, type NackOptions } from "./message.js";
 import { refusing } from "./missing-keys.js";
 import { receiveLoops } from "./receive-loops.js";
-import { Backoff, type CallOptions, Closed, Event } from "./retry.js";
+import { Backoff, type CallOptions, Closed, Event, GRACE_MS, timeLeftMs } from "./retry.js";
 import { checkSealOptions, refusal } from "./sealing.js";
 
 const WAIT_MS = 5000; // one FETCH waits this long
@@ -49,6 +49,7 @@ class Inbox {
   #lease?: Lease;
   #waiter?: Waiter;
   #fetching?: Promise<void>;
+  #fetchEndMs = 0; // when the broker ends the wait of that FETCH, by `performance.now`
   /**
    * Whether the reply to the last FETCH is missing: it may have leased a message to this
    * connection.
@@ -97,24 +98,24 @@ class Inbox {
     return waiter.message;
   }
 
-  /** Fetch until the call has a message, or ends. */
+  /**
+   * Fetch until the call has a message, or ends. Its requests outlast its limit, so that a message
+   * which arrives too late returns to the group.
+   */
   async #fetchFor(waiter: Waiter, timeoutMs: number): Promise<void> {
     const endMs = performance.now() + timeoutMs;
+    const withinLimit = (requests: Promise<unknown>) =>
+      this.client.waitFor(requests, timeLeftMs(endMs) + GRACE_MS);
     for (let backoff = new Backoff(); !waiter.isSet; ) {
       try {
-        if (this.#message) await this.ack(this.#message);
+        if (this.#message) await withinLimit(this.ack(this.#message));
         if (receiveLoops.isEnding) await waiter.wait();
         if (waiter.isSet) return;
-        const leftMs = Math.max(0, endMs - performance.now());
-        if (this.#fetching) {
-          // The FETCH of an earlier call continues, because a message may be on its way.
-          await Promise.race([this.#fetching, waiter.wait(Math.min(leftMs, WAIT_MS))]);
-        } else {
-          this.#fetching = this.#fetch(Math.min(leftMs, WAIT_MS)).finally(() => {
-            this.#fetching = undefined;
-          });
-          await this.#fetching;
-        }
+        const waitMs = Math.min(timeLeftMs(endMs), WAIT_MS);
+        // The FETCH of an earlier call continues, because a message may be on its way.
+        if (this.#fetching && this.#fetchEndMs > endMs)
+          await Promise.race([this.#fetching, waiter.wait(waitMs)]);
+        else await withinLimit(this.#fetching ?? this.#beginFetch(waitMs));
         backoff = new Backoff();
       } catch (failure) {
         if (receiveLoops.isEnding && !this.#message) continue;
@@ -122,7 +123,7 @@ class Inbox {
         const isLate = performance.now() >= endMs && failure instanceof UnavailableError;
         if (!isTemporary || isLate || failure instanceof Closed) throw failure;
         this.client.logger.warn(`cannot receive from ${this.mailAddress}: ${failure}; retrying`);
-        await waiter.wait(Math.min(backoff.next(), Math.max(0, endMs - performance.now())));
+        await waiter.wait(Math.min(backoff.next(), timeLeftMs(endMs)));
       }
       if (!waiter.isSet && performance.now() >= endMs) {
         throw new RequestTimeout(
@@ -131,6 +132,14 @@ class Inbox {
         );
       }
     }
+  }
+
+  #beginFetch(waitMs: number): Promise<void> {
+    this.#fetchEndMs = performance.now() + waitMs;
+    this.#fetching = this.#fetch(waitMs).finally(() => {
+      this.#fetching = undefined;
+    });
+    return this.#fetching;
   }
 
   /** Give the next message to the program if it still waits. Otherwise return it to the group. */
@@ -263,7 +272,9 @@ export class Inboxes {
     const [oldest] = this.#inboxes;
     if (oldest && this.#inboxes.size >= INBOXES_MAX) {
       this.#inboxes.delete(oldest[0]);
-      await oldest[1].close(true);
+      const limitMs = Math.min(options.timeoutMs ?? Infinity, GRACE_MS);
+      // The acknowledgement goes on, and logs its own error.
+      await this.client.waitFor(oldest[1].close(true), limitMs).catch(() => {});
     }
     this.#inboxes.set(key, inbox);
     return inbox.receive(options);

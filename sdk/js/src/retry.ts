@@ -15,6 +15,8 @@ import { newToken } from "./wire.js";
 export const PAUSE_FIRST_MS = 50;
 export const PAUSE_MAX_MS = 2000;
 const REPLY_TIME_MS_MAX = 1000; // a retry needs a tenth of the time of the call for its reply, or this much
+/** After the limit of a call, a request still has this time. A slow link shows in less. */
+export const GRACE_MS = 1500;
 export const TIMER_MAX_MS = 2 ** 31 - 1; // a longer timer fires at once
 
 /** The connection ended before the response arrived. The broker may have executed the request. */
@@ -83,6 +85,24 @@ export interface CallOptions {
   signal?: AbortSignal;
 }
 
+/**
+ * The options for the requests of a call whose limit ends at `endMs`, by `performance.now`. Each
+ * request reads its deadline when it begins: `usualMs`, unless the limit is nearer.
+ */
+export function callUntil(endMs: number, usualMs: number, signal?: AbortSignal): CallOptions {
+  return {
+    signal,
+    get timeoutMs() {
+      return Math.min(usualMs, timeLeftMs(endMs) + GRACE_MS);
+    },
+  };
+}
+
+/** The whole milliseconds until `endMs`, or 0. */
+export function timeLeftMs(endMs: number): number {
+  return Math.max(0, Math.ceil(endMs - performance.now()));
+}
+
 /** Knows for how long the links of a client have been congested so far. */
 interface Congestion {
   readonly congestedMs: number;
@@ -101,7 +121,7 @@ export class Attempts {
   readonly #startMs = performance.now();
   readonly #congestedAtStartMs: number;
   #isRetry = false;
-  #blockedBy?: () => string;
+  #blockedBy?: () => string | undefined;
   #deadline?: ReturnType<typeof setTimeout>;
   #lastFailure?: UnavailableError;
   #interruption?: { reason: unknown }; // the deadline or the cancellation, whichever was first
@@ -131,7 +151,7 @@ export class Attempts {
   }
 
   /** Record why the current attempt cannot be sent yet. Without a reason, it can. */
-  setBlocked(reason?: () => string): void {
+  setBlocked(reason?: () => string | undefined): void {
     this.#blockedBy = reason;
   }
 
@@ -185,6 +205,16 @@ export class Attempts {
     }
   }
 
+  /** Wait for work that goes on after the deadline. Throws as `run` does. */
+  async follow<T>(work: Promise<T>): Promise<T> {
+    this.#setDeadline(this.timeoutMs);
+    try {
+      return await this.wait<T>((resolve, reject) => work.then(resolve, reject));
+    } finally {
+      clearTimeout(this.#deadline);
+    }
+  }
+
   /** When the timer fires, the deadline moves by the time of congestion since it was set. */
   #setDeadline(delayMs: number): void {
     const congestedBeforeMs = this.congestion.congestedMs;
@@ -209,8 +239,9 @@ export class Attempts {
   #deadlineReached?: Mq9Error;
 
   #deadlineError(): Mq9Error {
-    if (this.#blockedBy) {
-      this.#deadlineReached = unavailable(this.#blockedBy());
+    const obstacle = this.#blockedBy?.();
+    if (obstacle) {
+      this.#deadlineReached = unavailable(obstacle);
     } else if (!this.#lastFailure || this.#lastFailure instanceof ResponseLost) {
       this.#deadlineReached = new RequestTimeout(
         "TIMEOUT",

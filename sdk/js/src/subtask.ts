@@ -47,6 +47,10 @@ export class Subtask extends Task {
     this.#mayRepeatWait = Boolean(child.isKnown) && !run.isDurable;
   }
 
+  protected override request<T>(send: () => Promise<T>): Promise<T> {
+    return this.#run.link.outlastOutage(send);
+  }
+
   protected override async completed(options: CallOptions): Promise<Completed> {
     const run = this.#run;
     const { call } = this.#child;
@@ -70,10 +74,10 @@ export class Subtask extends Task {
     });
   }
 
-  protected override loaded(completed: Completed, signal?: AbortSignal): Promise<unknown> {
+  protected override loaded(completed: Completed, options: CallOptions): Promise<unknown> {
     const run = this.#run;
     return run.waits.work(async () =>
-      asFirstSeen(await super.loaded(completed, signal), () => run),
+      asFirstSeen(await super.loaded(completed, options), () => run),
     );
   }
 

@@ -12,7 +12,7 @@
  */
 
 import { Parcel, type Stored } from "./attachments.js";
-import { invalidRequest, Mq9Error, RequestError, TaskFailed } from "./errors.js";
+import { invalidRequest, Mq9Error, RequestError, TaskFailed, UnavailableError } from "./errors.js";
 import { anySignal, ownSignal } from "./forms/signals.js";
 import { checkName, hash, inputJson } from "./history.js";
 import { KEY_BYTES_MAX } from "./limits.js";
@@ -250,6 +250,7 @@ export class Subtasks {
       return { ...(await this.#send(submission, record)), call };
     } catch (failure) {
       if (!(failure instanceof Mq9Error) || run.link.stoppedBy) throw failure;
+      if (failure instanceof UnavailableError) throw failure; // the broker has not refused anything
       if (run.link.missingKeyIn(failure)) run.rethrow(failure);
       return { id: "", call, refusal: failure };
     }
@@ -329,9 +330,12 @@ export class Subtasks {
         throw failure;
       }
     };
-    return to instanceof Capability
-      ? start(to)
-      : client.names.use(String(to), { timeoutMs: options.timeoutMs }, start);
+    // The address of a name, also that of the session, needs a request of its own.
+    return this.run.link.outlastOutage(() => {
+      return to instanceof Capability
+        ? start(to)
+        : client.names.use(String(to), { timeoutMs: options.timeoutMs }, start);
+    });
   }
 
   #needsPeer(to: Address | Capability): boolean {

@@ -8,13 +8,13 @@
  */
 
 import type { CommandClient } from "./commands.js";
-import { invalidRequest, Mq9Error, RequestTimeout, TaskEnded, TaskFailed } from "./errors.js";
+import { invalidRequest, Mq9Error, RequestTimeout, TaskEnded, TaskFailed, UnavailableError } from "./errors.js";
 import { type Address, Capability, type Payload, publicAddress } from "./message.js";
 import { shortReason } from "./reason.js";
-import type { CallOptions } from "./retry.js";
+import { type CallOptions, GRACE_MS } from "./retry.js";
 import { checked, checkSchema, type WithSchema } from "./schemas.js";
 import { checkSealOptions, newHead, newId } from "./sealing.js";
-import { followRequest, splitId, Task, type TaskState, WAIT_MS, waitMsUntil } from "./task.js";
+import { followRequest, splitId, Task, type TaskState, WAIT_MS, waitUntil } from "./task.js";
 import type { Untyped } from "./values.js";
 import { type Encoded, encodeMessage, type Fields, type SendOptions, sendHeaders } from "./wire.js";
 
@@ -161,10 +161,11 @@ export class TaskGroup {
     signal?: AbortSignal,
   ): AsyncGenerator<{ tasks: GroupTask[]; count: number; isLast: boolean }> {
     for (let after = 0, isLast = false, isQuestionLogged = false; !isLast; ) {
-      const fields = { after, limit: BATCH_REQUESTS_MAX };
-      const reply = await followRequest(this.#client, `task group ${this.id}`, endMs, () =>
-        this.#command("TASKGROUP.GET", { ...fields, max_wait_ms: waitMsUntil(endMs) }, { signal }),
-      );
+      const reply = await followRequest(this.#client, `task group ${this.id}`, endMs, () => {
+        const { waitMs, timeoutMs } = waitUntil(this.#client, endMs);
+        const fields = { after, limit: BATCH_REQUESTS_MAX, max_wait_ms: waitMs };
+        return this.#command("TASKGROUP.GET", fields, { timeoutMs, signal });
+      });
       if (reply.questions?.length && !reply.tasks.length && !isQuestionLogged) {
         const advice = "use `questions`, or `mq9 task group questions`";
         this.#client.logger.warn(`a task of the group ${this.id} waits for an answer: ${advice}`);
@@ -254,7 +255,10 @@ export async function submitGroup(
   } catch (failure) {
     if (failure instanceof TaskEnded) return group; // somebody has canceled the group
     // Without `msgId`, no program could get the results of the tasks that are sent.
-    if (!msgId) await group.cancel("not all tasks of the group could be sent").catch(() => {});
+    if (msgId) throw failure;
+    const canceling = group.cancel("not all tasks of the group could be sent");
+    const isOutage = failure instanceof UnavailableError; // then the call has used its time
+    await client.waitFor(canceling, isOutage ? GRACE_MS : client.timeoutMs).catch(() => {});
     throw failure;
   }
   return group;

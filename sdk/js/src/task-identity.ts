@@ -38,7 +38,7 @@ export async function findTask(
     // The owner of the mailbox finds the tasks of all users.
     if (
       !isError(failure, "TASK_NOT_FOUND") ||
-      !(await client.openWithKey(client.names.known(address)))
+      !(await client.openWithKey(client.names.known(address), options))
     )
       throw failure;
     return get();

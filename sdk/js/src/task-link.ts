@@ -297,6 +297,23 @@ export class TaskLink {
   }
 
   /**
+   * Send a request about something other than this task, such as a subtask or a name, and repeat it
+   * during an outage. The function would take that error for the outcome of its call.
+   */
+  async outlastOutage<T>(request: () => Promise<T>): Promise<T> {
+    for (const backoff = new Backoff(); ; ) {
+      try {
+        return await request();
+      } catch (failure) {
+        if (!(failure instanceof UnavailableError) || this.hasEnded) throw failure;
+        if (failure instanceof Closed && !this.stoppedBy) this.stop(failure);
+        if (this.stoppedBy || !this.lease()) throw this.stoppedBy ?? failure;
+      }
+      await new Event().wait(backoff.next());
+    }
+  }
+
+  /**
    * Send a request, and repeat it until the broker has replied or the lease has ended.
    *
    * This also waits for a rate limit. After the end of the function, it waits for a broker whose
@@ -315,6 +332,7 @@ export class TaskLink {
         return await request(lease);
       } catch (failure) {
         if (failure instanceof DeliveryLost || failure instanceof TaskEnded) this.stop(failure);
+        if (failure instanceof Closed && !this.stoppedBy) this.stop(failure);
         if (failure instanceof Mq9Error && failure.retryAfterMs) {
           await new Event().wait(failure.retryAfterMs);
           continue;

@@ -1,6 +1,6 @@
 /** A task as its caller sees it: the caller can disconnect, and any client can continue with the id of the task. */
 
-import type { CommandClient } from "./commands.js";
+import type { CommandClient, CommandOptions } from "./commands.js";
 import {
   type Content,
   inlineContent,
@@ -25,11 +25,11 @@ import {
 import { checkName, resultIn, storedName } from "./history.js";
 import { type Label, labelIn } from "./labels.js";
 import { type Payload, publicAddress } from "./message.js";
-import { clusterOf, fileIn, nameCluster, type Reference, referenceIn } from "./objects.js";
+import { clusterOf, fileIn, nameCluster, type Reference, type Repeater, referenceIn } from "./objects.js";
 import { type Question, questionFrom } from "./questions.js";
 import { describe, shortReason } from "./reason.js";
 import type { StepKind } from "./replay/journal.js";
-import { Backoff, type CallOptions, Closed, Event } from "./retry.js";
+import { Backoff, type CallOptions, Closed, callUntil, Event, GRACE_MS, timeLeftMs } from "./retry.js";
 import { type Routing, routingFrom } from "./routing.js";
 import { checked, checkSchema, type WithSchema } from "./schemas.js";
 import {
@@ -245,6 +245,7 @@ export class Task {
   readonly #askers = new Map<string, TaskSeal>(); // by the ids of the sealed questions of subtasks
   #knowsOwnQuestion = false; // then an answer without an id is never for a subtask
   #subtaskQuestion?: string; // its id, if `TaskGroup.questions` has returned the task
+  readonly #repeat: Repeater = (send) => this.request(send);
 
   /** @internal */
   constructor(
@@ -272,7 +273,7 @@ export class Task {
     const { status } = await this.#status(await this.#get(fields, options));
     if (status.waitingCode !== "paused" || status.pause) return status;
     // Of a private mailbox, only the owner gets the details of a pause.
-    await this.client.openWithKey(this.#address);
+    await this.#openWithKey(options);
     return (await this.#status(await this.#getAt(this.#ownerAddress(), fields, options))).status;
   }
 
@@ -289,7 +290,7 @@ export class Task {
 
   /** The latest attempts, the oldest first. */
   async attempts(options: CallOptions = {}): Promise<Attempt[]> {
-    await this.client.openWithKey(this.#address); // only the owner gets tracebacks
+    await this.#openWithKey(options); // only the owner gets tracebacks
     const { attempts = [] } = await this.#get({ limit: 0, details: true }, options);
     return attempts.map((item: Fields) => {
       const { attempt, worker = "", outcome = "", reason = "", traceback = "" } = item;
@@ -311,9 +312,7 @@ export class Task {
     const nodes: TaskNode[] = [];
     let after: string | undefined;
     do {
-      const reply = await this.client.command(
-        "TASK.TREE",
-        [this.#address, this.#task],
+      const reply = await this.#command("TASK.TREE", this.#address,
         { after },
         options,
       );
@@ -347,12 +346,10 @@ export class Task {
   /** What the function has stored: steps, failed tries, sleeps, signals ... `after` is the `number` of a known one. */
   async steps({ after, ...options }: CallOptions & { after?: number } = {}): Promise<StoredStep[]> {
     await this.#get({ limit: 0 }, options); // finds the current address
-    await this.client.openWithKey(this.#address); // only the owner gets results
+    await this.#openWithKey(options); // only the owner gets results
     const steps: StoredStep[] = [];
     do {
-      const reply = await this.client.command(
-        "TASK.STEPS",
-        [this.#address, this.#task],
+      const reply = await this.#command("TASK.STEPS", this.#address,
         { after, values: true },
         options,
       );
@@ -457,23 +454,30 @@ export class Task {
   result(options?: CallOptions): Promise<Untyped>;
   async result({ schema, ...options }: CallOptions & Partial<WithSchema> = {}): Promise<unknown> {
     checkSchema(schema);
-    const result = this.loaded(await this.completed(options), options.signal);
+    const downloading = this.#withinLimit(options);
+    const result = this.loaded(await this.completed(options), downloading);
     return schema ? checked(schema, await result, "result") : result;
+  }
+
+  /** The options for the further requests of a call that begins now, and waits for the result. */
+  #withinLimit({ timeoutMs = Number.POSITIVE_INFINITY, signal }: CallOptions): CallOptions {
+    return callUntil(performance.now() + timeoutMs, this.client.timeoutMs, signal);
   }
 
   /** @internal */
   protected async loaded(
     { result, resultObject, hasFiles }: Completed,
-    signal?: AbortSignal,
+    options: CallOptions,
   ): Promise<unknown> {
     if (resultObject) {
       const reference = this.#referenceIn(result);
       const advice = "read it with `openResult` or `saveResult`";
-      const data = await loadContent(this.client.objects.content(reference), advice, { signal });
+      const content = this.client.objects.content(reference, this.#repeat);
+      const data = await loadContent(content, advice, options);
       result = resultValue(data, reference.type);
       if (hasFiles) nameCluster(result, clusterOf(this.#address));
     }
-    return hasFiles ? this.client.objects.withFiles(result) : result;
+    return hasFiles ? this.client.objects.withFiles(result, this.#repeat) : result;
   }
 
   /** Wait as `result` does, and return the result as a stream: a file, the UTF-8 of a text, or the JSON of another value. */
@@ -483,13 +487,14 @@ export class Task {
 
   /** Write what `openResult` returns to a file. The path gets the complete content, or stays unchanged. */
   async saveResult(path: string, options: CallOptions = {}): Promise<void> {
-    await saveContent(await this.#resultContent(options), path, { signal: options.signal });
+    const downloading = this.#withinLimit(options);
+    await saveContent(await this.#resultContent(options), path, downloading);
   }
 
   async #resultContent(options: CallOptions): Promise<Content> {
     const { result, resultObject } = await this.completed(options);
     return resultObject
-      ? this.client.objects.content(this.#referenceIn(result))
+      ? this.client.objects.content(this.#referenceIn(result), this.#repeat)
       : inlineContent(resultContent(result)[0]);
   }
 
@@ -512,11 +517,13 @@ export class Task {
     signal,
   }: CallOptions): Promise<Completed> {
     const endMs = performance.now() + timeoutMs;
+    const get = () => {
+      const { waitMs, timeoutMs } = waitUntil(this.client, endMs);
+      const fields = { after: GENERATION_MAX, limit: 0, max_wait_ms: waitMs };
+      return this.#get(fields, { timeoutMs, signal });
+    };
     for (let isQuestionLogged = false; ; ) {
-      const fields = { after: GENERATION_MAX, limit: 0, max_wait_ms: waitMsUntil(endMs) };
-      const { status, hasFiles } = await this.#status(
-        await this.#follow(endMs, () => this.#get(fields, { signal })),
-      );
+      const { status, hasFiles } = await this.#status(await this.#follow(endMs, get));
       const completed = completedIn({ status, hasFiles });
       if (completed) return completed;
       if (performance.now() >= endMs) {
@@ -586,7 +593,7 @@ export class Task {
         typed: typed || undefined,
       };
       const reply = await this.#follow(Number.POSITIVE_INFINITY, () =>
-        this.client.command("TASK.STREAM", [address, this.#task], fields, {
+        this.#command("TASK.STREAM", address, fields, {
           signal,
           waitMs: WAIT_MS,
         }),
@@ -691,14 +698,9 @@ export class Task {
       question = (await this.#get({ after: generation - 1, limit: 1 }, options)).events?.[0]?.event;
     const head = await this.#answerHead(question);
     const headers = { "mq9-task": this.#task, "mq9-if-generation": String(generation) };
+    const sending = { msgId: this.client.nextId(), ...options, sealFor: this.#seal?.agent };
     return isAccepted(
-      this.client.post(
-        this.#address,
-        payload,
-        { ...options, sealFor: this.#seal?.agent },
-        headers,
-        head,
-      ),
+      this.request(() => this.client.post(this.#address, payload, sending, headers, head)),
     );
   }
 
@@ -765,10 +767,8 @@ export class Task {
     { generation, ...options }: CallOptions & { generation: number },
   ): Promise<void> {
     await this.#get({ limit: 0 }, options); // finds the current address
-    await this.client.openWithKey(this.#address); // the mailbox of an agent is private
-    await this.client.command(
-      "TASK.DECIDE",
-      [this.#ownerAddress(), this.#task],
+    await this.#openWithKey(options); // the mailbox of an agent is private
+    await this.#command("TASK.DECIDE", this.#ownerAddress(),
       { decision, if_generation: generation },
       { ...options, msgId: this.client.nextId() },
     );
@@ -788,9 +788,7 @@ export class Task {
   /** Delete an ended task with its subtasks, steps, files, dead letter and copies in its session. */
   async delete(options: CallOptions = {}): Promise<void> {
     await this.#get({ limit: 0 }, options); // finds the current address
-    await this.client.command(
-      "TASK.DELETE",
-      [this.#ownerAddress(), this.#task],
+    await this.#command("TASK.DELETE", this.#ownerAddress(),
       {},
       { ...options, msgId: this.client.nextId() },
     );
@@ -823,7 +821,7 @@ export class Task {
   }
 
   #change(name: string, fields: Fields, options: CallOptions, msgId?: string): Promise<Fields> {
-    return this.client.command(name, [this.#address, this.#task], fields, {
+    return this.#command(name, this.#address, fields, {
       ...options,
       msgId: msgId || this.client.nextId(),
     });
@@ -843,9 +841,7 @@ export class Task {
   /** Cancel the task. Its worker stops within a second. Throws TaskEnded if the task has ended otherwise. */
   async cancel(reason?: string, options: CallOptions = {}): Promise<void> {
     await this.#get({ limit: 0 }, options); // finds the current address
-    await this.client.command(
-      "TASK.CANCEL",
-      [this.#address, this.#task],
+    await this.#command("TASK.CANCEL", this.#address,
       { reason: shortReason(reason ?? "") || undefined },
       options,
     );
@@ -857,9 +853,7 @@ export class Task {
    */
   async move(options: DueOptions & CallOptions = {}): Promise<number> {
     return (
-      await this.client.command(
-        "TASK.MOVE",
-        [this.#address, this.#task],
+      await this.#command("TASK.MOVE", this.#address,
         dueFields(options),
         options,
       )
@@ -879,10 +873,23 @@ export class Task {
   }
 
   #getAt(address: string, fields: Fields, options: CallOptions): Promise<Fields> {
-    return this.client.command("TASK.GET", [address, this.#task], fields, {
+    return this.#command("TASK.GET", address, fields, {
       waitMs: fields.max_wait_ms ?? 0,
       ...options,
     });
+  }
+
+  #command(name: string, address: string, fields: Fields, options: CommandOptions): Promise<Fields> {
+    return this.request(() => this.client.command(name, [address, this.#task], fields, options));
+  }
+
+  async #openWithKey(options: CallOptions): Promise<void> {
+    await this.request(() => this.client.openWithKey(this.#address, options));
+  }
+
+  /** Each request about the task passes here, so that a subtask can wait out an outage. @internal */
+  protected request<T>(send: () => Promise<T>): Promise<T> {
+    return send();
   }
 }
 
@@ -939,9 +946,14 @@ export function splitId(
   return { address: id.slice(0, end), name, keyId, sealedId };
 }
 
-/** How long the next request may wait at the broker. */
-export function waitMsUntil(endMs: number): number {
-  return Math.max(0, Math.min(WAIT_MS, Math.round(endMs - performance.now())));
+/** How long the next request of a call may wait at the broker, and then for its reply. */
+export function waitUntil(
+  client: CommandClient,
+  endMs: number,
+): { waitMs: number; timeoutMs: number } {
+  const leftMs = timeLeftMs(endMs);
+  const waitMs = Math.min(WAIT_MS, leftMs);
+  return { waitMs, timeoutMs: Math.min(client.timeoutMs, leftMs - waitMs + GRACE_MS) };
 }
 
 /** The reply of a request that waits for something. While no broker is available, repeats it until `endMs`. */
@@ -962,7 +974,7 @@ export async function followRequest(
       if (isFinal) throw failure;
       client.logger.warn(`cannot read ${what}: ${failure}; retrying`);
     }
-    await new Event().wait(backoff.next());
+    await new Event().wait(Math.min(backoff.next(), timeLeftMs(endMs)));
   }
 }
 
