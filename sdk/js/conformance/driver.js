@@ -93,6 +93,8 @@ function toJson(value) {
         : item / 1000;
   }
   if (record.warnings === 0) delete record.warnings;
+  for (const name of ["answers", "approvers", "refusal"])
+    if (record[name]?.length === 0) delete record[name];
   if (value instanceof Mailbox) record.send_address = value.sendAddress;
   return { $record: record };
 }

@@ -305,6 +305,8 @@ await import("./simulation.js");
 await import("./scripts.js");
 await import("./values.js");
 await import("./schemas.js");
+await import("./approvals.js");
+await import("./ai-sdk-approvals.js");
 await import("./delivery-pause.js");
 await import("./wrong-options.js");
 console.log("done");

@@ -7,17 +7,20 @@
  */
 
 import { editionHas, FALSE_REFUSALS } from "./editions.js";
-import { resultIn } from "./history.js";
+import { resultIn, valueWith } from "./history.js";
 import { consentIn, onlyTests, usesAsText } from "./inspection/approvals.js";
 import { type AskOptions, fits } from "./questions.js";
-import { InvalidValue, type Schema, validated } from "./schemas.js";
+import { gapsFor, InvalidValue, type Schema, validated } from "./schemas.js";
 import type { Asked } from "./snapshots.js";
-import { parseJson, storedCopy } from "./values.js";
+import { parseJson, printedJson, storedCopy } from "./values.js";
 import type { Fields } from "./wire.js";
 
 const TRUTHY_REFUSAL =
   "the answer is a refusal, but would be true in a condition: " +
   'pass type: "boolean" for an approval, or type: "string" for a text';
+
+const WITHOUT_RECORD =
+  "only the approvers may answer, and the broker has not said who has answered";
 
 /** What the function gets for an accepted answer, or why it cannot get it. */
 export type Converted = { answer: unknown; isGuessed?: boolean } | { problem: string };
@@ -30,17 +33,39 @@ export class AnswerRules {
     private readonly source: () => string,
   ) {}
 
-  /** The verdict for an answer from the snapshot. */
-  judge({ row: { value = {} }, isUnread, isRepeated }: Asked): boolean {
-    if (value.default) return true;
-    if (value.fits === false) return false;
+  /**
+   * Replace a new text by the JSON in it, if only that fits. Later runs then find a value that needs
+   * no conversion.
+   */
+  readAsJson({ row, isUnread }: Asked): void {
+    const answer = resultIn(row.value ?? {});
+    if (!isUnread || row.value?.default || typeof answer !== "string") return;
+    const meant = fits(answer, this.options) ? undefined : jsonIn(answer);
+    if (meant !== undefined && fits(meant, this.options))
+      row.value = { ...row.value, ...valueWith(meant, "answer") };
+  }
+
+  /** The verdict for an answer from the snapshot: why it is refused, or undefined. */
+  refusalOf({ row: { value = {} }, isUnread, isRepeated }: Asked): string | undefined {
+    if (value.default) return undefined;
+    const { type, choices, schema, approvers } = this.options;
+    if (value.fits === false) return this.#expectation;
+    if (approvers && isUnread && !value.answered) return WITHOUT_RECORD;
     const answer = resultIn(value);
+    let isFitting: boolean;
     // An earlier run has accepted it. No row depends on it, so if it cannot become a value of the
     // present type, a new answer is better than a pause.
-    if (!isUnread && !isRepeated) return this.#withType(answer) !== undefined;
+    if (!isUnread && !isRepeated) isFitting = this.#withType(answer) !== undefined;
+    else if (type || choices || schema) isFitting = fits(answer, this.options);
+    else isFitting = !answer || consentIn(answer) !== undefined || !this.#isOnlyTested;
+    return isFitting ? undefined : this.#expectation;
+  }
+
+  get #expectation(): string {
     const { type, choices, schema } = this.options;
-    if (type || choices || schema) return fits(answer, this.options);
-    return !answer || consentIn(answer) !== undefined || !this.#isOnlyTested;
+    if (choices) return `the answer must be one of ${printedJson(choices)}`;
+    if (type) return `the answer must have the type ${type}`;
+    return schema ? "the answer does not fit its schema" : "the answer must be a yes or a no";
   }
 
   /**
@@ -84,21 +109,47 @@ export class AnswerRules {
   }
 }
 
-/** The output of a schema for an answer. A person types text, also for a number or a yes. */
+/**
+ * The output of a schema for an answer. A person types text, also for a number or a yes.
+ *
+ * An answer that `isNew` must also have no unknown key beside a missing field. A task may have acted
+ * on an older one.
+ */
 export async function validatedAnswer(
   schema: Schema,
   answer: unknown,
+  { isNew = false } = {},
 ): Promise<{ value: unknown } | InvalidValue> {
-  const asSent = await validated(schema, answer, "answer");
-  if (!(asSent instanceof InvalidValue) || typeof answer !== "string") return asSent;
-  const meant = meaningOf(answer);
-  return meant === undefined ? asSent : validated(schema, meant, "answer");
+  let input = answer;
+  let validation = await validated(schema, input, "answer");
+  if (validation instanceof InvalidValue && typeof answer === "string") {
+    input = meaningOf(answer);
+    if (input !== undefined) validation = await validated(schema, input, "answer");
+  }
+  if (!isNew) return validation;
+  const issues = gapsFor(schema, input).map(({ path, missing, unknown }) => ({
+    path,
+    message: `lacks ${listed(missing)}, and has the unknown ${listed(unknown)}`,
+  }));
+  if (!issues.length) return validation;
+  const others = validation instanceof InvalidValue ? validation.issues : [];
+  return new InvalidValue("answer", [...issues, ...others]);
+}
+
+function listed(names: string[]): string {
+  return names.map((name) => JSON.stringify(name)).join(", ");
 }
 
 function meaningOf(text: string): unknown {
+  const json = jsonIn(text);
+  return json === undefined ? consentIn(text) : json;
+}
+
+/** The value of a text as JSON, or undefined. */
+export function jsonIn(text: string): unknown {
   try {
     return parseJson(text.trim());
   } catch {
-    return consentIn(text);
+    return undefined;
   }
 }

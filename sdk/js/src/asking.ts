@@ -4,11 +4,13 @@
  * snapshots.ts says how the answer reaches the next run, and answers.ts whether it fits.
  */
 
+import { ANSWERS_PROBE, answeredFrom } from "./answer-records.js";
 import { AnswerRules, validatedAnswer } from "./answers.js";
-import { TaskFailed } from "./errors.js";
+import { RetryLater, TaskFailed } from "./errors.js";
 import { checkName, inputJson, resultIn } from "./history.js";
 import { asFirstSeen } from "./older-numbers.js";
 import { type AskOptions, askFields } from "./questions.js";
+import { shortReason } from "./reason.js";
 import { type Call, type CallFields, Mismatch, recordOf } from "./replay/calls.js";
 import { newRow } from "./replay/journal.js";
 import { lastRowOf } from "./replay/machine.js";
@@ -21,6 +23,8 @@ import { isEqual, jsonCopy } from "./values.js";
 import { type Fields, randomHex } from "./wire.js";
 
 const REF_BYTES = 6; // JSON keeps such a number exactly in every language
+const OLD_BROKER_DELAY_MS = 30_000; // an upgrade of a cluster takes minutes
+const SEALED_REFUSAL = "the answer does not fit the question"; // the reason would show the answer to the broker
 
 /** One call of `ask`. */
 interface Asking {
@@ -66,8 +70,11 @@ export async function ask(
       if ("problem" in converted)
         return run.pause(new Mismatch("type", call.record, call, converted.problem));
       if (converted.isGuessed) notifyOfRefusal(run, call);
-      if (!schema || value.default) return converted.answer;
-      return run.outputOrPause(call, validatedAnswer(schema, converted.answer));
+      let { answer } = converted;
+      if (schema && !value.default)
+        answer = await run.outputOrPause(call, validatedAnswer(schema, answer));
+      run.answers.add(options.name, answeredFrom({ ...value.answered, default: value.default }));
+      return answer;
     }
     described = repetitionOf(run, call);
   }
@@ -111,10 +118,12 @@ function repetitionOf(run: Run, call: Call): CallFields {
 async function execute(run: Run, call: Call, asking: Asking): Promise<void> {
   const { snapshot } = run;
   const { began } = recordOf(call);
+  let refusal: string | undefined;
   for (let given = snapshot.takeAnswer(began); given; given = snapshot.takeAnswer(began)) {
-    let isFitting = asking.rules.judge(given);
-    if (isFitting && asking.schema) isFitting = await fitsSchema(run, asking.schema, given);
-    if (isFitting) {
+    asking.rules.readAsJson(given);
+    refusal = asking.rules.refusalOf(given);
+    if (!refusal && asking.schema) refusal = await refusalOfSchema(run, asking.schema, given);
+    if (!refusal) {
       const { ref, value } = given.row;
       // A run without a journal takes the answer from the snapshot each time.
       const isFirstUse = given.isUnread;
@@ -134,21 +143,37 @@ async function execute(run: Run, call: Call, asking: Asking): Promise<void> {
     return run.pause(new Mismatch("changed", undefined, call, advice));
   }
   await run.beginNewWork();
-  return run.waits.wait({ question: newQuestion(run, call, asking) }, undefined, asking.signal);
+  if (asking.fields?.approvers) await checkEnforcement(run);
+  const question = newQuestion(run, call, asking);
+  if (refusal) question.refusal = run.link.seal ? SEALED_REFUSAL : shortReason(refusal);
+  else if (snapshot.interrupted && isSame(snapshot.interrupted.row, question.row))
+    question.refusal = snapshot.interrupted.refusal;
+  return run.waits.wait({ question }, undefined, asking.signal);
 }
 
-async function fitsSchema(
+/** Ends the attempt unless the broker enforces approvers. An older one would let everybody answer. */
+async function checkEnforcement(run: Run): Promise<void> {
+  const { link } = run;
+  const { answers } = await run.waits.work(() => link.read("TASK.GET", link.name, ANSWERS_PROBE));
+  if (answers) return;
+  const reason = "questions with approvers need the newest release on all brokers";
+  run.endAttempt(new RetryLater(OLD_BROKER_DELAY_MS, reason));
+}
+
+async function refusalOfSchema(
   run: Run,
   schema: Schema,
-  { row: { value = {} } }: Asked,
-): Promise<boolean> {
-  if (value.default) return true;
-  const validation = await run.waits.work(() => validatedAnswer(schema, resultIn(value)));
-  if (!(validation instanceof InvalidValue)) return true;
+  { row: { value = {} }, isUnread }: Asked,
+): Promise<string | undefined> {
+  if (value.default) return undefined;
+  const validation = await run.waits.work(() =>
+    validatedAnswer(schema, resultIn(value), { isNew: isUnread }),
+  );
+  if (!(validation instanceof InvalidValue)) return undefined;
   run.onUnfitAnswer?.(validation);
   const problem = run.link.seal ? "the answer does not fit its schema" : validation.text;
   run.link.client.logger.warn(`the task ${run.link.current.task} asks again: ${problem}`);
-  return false;
+  return validation.text;
 }
 
 /** The gate for a run without a journal: two unused answers mean that no answer will ever fit. */

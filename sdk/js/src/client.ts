@@ -12,7 +12,7 @@ import { currentTask, isInFunction, runOutside } from "./context.js";
 import { DRAIN_TIMEOUT_MS } from "./defaults.js";
 import { currentEdition } from "./editions.js";
 import { withEnvironment } from "./environment.js";
-import { brokerTooOld, invalidRequest } from "./errors.js";
+import { brokerTooOld, invalidRequest, unavailable } from "./errors.js";
 import { type ExcludeOptions, setExclusion } from "./exclusion.js";
 import { variable } from "./files.js";
 import { Heartbeats } from "./heartbeats.js";
@@ -61,7 +61,7 @@ import {
   type TaskListOptions,
 } from "./task-search.js";
 import type { Untyped } from "./values.js";
-import { type Webhook, webhookFrom } from "./webhooks.js";
+import { DEFAULT_EVENT, type Webhook, type WebhookOptions, webhookFrom } from "./webhooks.js";
 import { checkMailbox, type Fields, type SendOptions } from "./wire.js";
 import type { WorkFunction } from "./workers.js";
 
@@ -408,12 +408,15 @@ export class Client extends CommandClient {
   async webhookSet(
     mailAddress: Address,
     url: string | URL,
-    options: { secret?: string } & CallOptions = {},
+    options: WebhookOptions = {},
   ): Promise<Webhook> {
-    const fields = { url: String(url), secret: options.secret };
-    return webhookFrom(
-      (await this.command("WEBHOOK.SET", [String(mailAddress)], fields, options)).webhook,
-    );
+    const { secret, events, consoleUrl } = options;
+    const fields = { url: String(url), secret, events, console_url: consoleUrl?.toString() };
+    const { webhook } = await this.command("WEBHOOK.SET", [String(mailAddress)], fields, options);
+    const isIgnored = !webhook.events && events?.some((each) => each !== DEFAULT_EVENT);
+    if (isIgnored)
+      throw unavailable("webhooks for questions need the newest release on all brokers");
+    return webhookFrom(webhook);
   }
 
   /** The webhook of a mailbox. Throws NotFound. */

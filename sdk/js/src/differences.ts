@@ -31,6 +31,7 @@ const REASONS: Record<MismatchCode, string> = {
     "if it has lost a race, abort it, or use `timeoutMs`",
   raised: "the function throws before it has reached the end of its journal",
   type: "the function cannot use a stored value",
+  unused: "the agent no longer makes a call that has a question or a result",
   items: "the items of a fan-out have changed: get them from a step, or give them a stable `key`",
 };
 // Both decisions are irreversible, and only a person can know which one is right.
@@ -67,11 +68,11 @@ export function differenceText(mismatch: Mismatch): string {
   return shortReason([reasonOf(mismatch), recorded, now].filter(Boolean).join("; "));
 }
 
-/** Throws RetryLater if the broker is too old, and the error of a missing key. */
+/** Throws RetryLater if the broker is too old, and the error of `Run.endAttempt`. */
 export async function pauseTask(link: TaskLink, mismatch: Mismatch): Promise<void> {
-  if (link.missingKey) {
+  if (link.endedBy) {
     link.abort(new Suspended());
-    throw link.missingKey; // a worker of the same version can have the key
+    throw link.endedBy; // a pause would wait for another version, and not for a key or a broker
   }
   const { expected, token } = mismatch;
   link.client.logger.error(

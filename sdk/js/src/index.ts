@@ -1,6 +1,7 @@
 /** The client for mq9, a durable mailbox broker for AI agents. */
 
 export type { Agent, AgentOptions } from "./agent.js";
+export type { Answered } from "./answer-records.js";
 export { type Client, connect } from "./client.js";
 export type {
   AckOptions,
@@ -60,12 +61,13 @@ export type { Routing, RoutingCandidate } from "./routing.js";
 export type { RunningTask } from "./running-task.js";
 export type { Schedule, ScheduleOptions } from "./schedules.js";
 export { InvalidValue, type Schema, type SchemaIssue, typed, type WithSchema } from "./schemas.js";
-export { After, InOrder, type Script } from "./script.js";
+export { After, AnswerFrom, InOrder, type Script } from "./script.js";
 export { type Outcome, simulate } from "./simulation.js";
 export type { RunningStep, StepFunction, StepOptions, StepResult } from "./steps.js";
 export type { SubtaskOptions } from "./subtasks.js";
 export type { WatchOptions } from "./tail.js";
 export type {
+  AnswerOptions,
   Attempt,
   Part,
   StoredStep,
@@ -91,6 +93,6 @@ export type { WaitForOptions } from "./task-signals.js";
 export type { DueOptions, Moment } from "./times.js";
 export { continueTrace } from "./tracing/message-spans.js";
 export type { Tokens, Usage } from "./usage.js";
-export type { Webhook } from "./webhooks.js";
+export type { Webhook, WebhookEvent, WebhookOptions } from "./webhooks.js";
 export type { AttemptOptions, SendItem, SendOptions, StartOptions } from "./wire.js";
 export type { WorkFunction } from "./workers.js";

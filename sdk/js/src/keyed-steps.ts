@@ -4,7 +4,9 @@
  * A framework skips and repeats calls, so its steps use the option `key` of `RunningTask.step`.
  */
 
-import { newRow } from "./replay/journal.js";
+import { resultIn } from "./history.js";
+import { Mismatch } from "./replay/calls.js";
+import { newRow, type Recorded, type Row } from "./replay/journal.js";
 import type { Run } from "./run.js";
 import type { RunningTask } from "./running-task.js";
 import { StepStore } from "./step-store.js";
@@ -47,9 +49,37 @@ export class KeyedSteps {
 
   /** Whether an earlier run has stored a result or a final failure, and this run has not used it. */
   hasStep(name: string, key: string): boolean {
+    return this.unusedStep(name, key) !== undefined;
+  }
+
+  /** The record of such a step. */
+  unusedStep(name: string, key: string): Recorded | undefined {
     const run = this.#run;
     const records = run.replay.matcher.index.keyed(run.describe("step", name, key));
-    return records.some(({ ended }) => ended && (ended.final || !ended.error));
+    return records.find(({ ended }) => ended && (ended.final || !ended.error));
+  }
+
+  /** The record of a question or a subtask with this name that this run has not repeated. */
+  unusedCall(name: string): Recorded | undefined {
+    const stored = this.#run.storedName(name);
+    const { records } = this.#run.replay.journal;
+    return records.findLast(({ began, isClaimed }) => began.name === stored && !isClaimed);
+  }
+
+  /** Whether the question of this record has got a no. */
+  async isRefused({ began, rows, ended }: Recorded): Promise<boolean> {
+    const run = this.#run;
+    const value = ended
+      ? await run.value(rows.at(-1) as Row)
+      : run.snapshot.answerTo(began)?.row.value;
+    return value !== undefined && resultIn(value) === false;
+  }
+
+  /** Pause the task, because the agent would go on without this record. The promise never settles. */
+  pauseFor(unused: Recorded, advice: string): Promise<never> {
+    return this.#run.forFunction(
+      this.#run.pause(new Mismatch("unused", unused, undefined, advice)),
+    );
   }
 
   /** An agent begins with this step, perhaps as the backup of a failed one. */

@@ -7,6 +7,7 @@ import { wholeMs } from "./times.js";
 import { isEqual, jsonCopy, kindOf } from "./values.js";
 import type { Fields } from "./wire.js";
 
+const APPROVERS_MAX = 100; // the limit of the broker
 const TYPES = {
   boolean: (value: unknown) => typeof value === "boolean",
   integer: (value: unknown) => Number.isInteger(value) || typeof value === "bigint",
@@ -31,6 +32,8 @@ export interface AskOptions {
   /** After this time, the answer is `default`. Without a default, the task fails. */
   timeoutMs?: number;
   default?: unknown;
+  /** Only these users, and members of groups such as `group:finance`, may answer. The broker enforces it. */
+  approvers?: readonly string[];
   /** Withdraws the question, for example when another branch has won a race. */
   signal?: AbortSignal;
 }
@@ -47,17 +50,22 @@ export interface Question {
   default: unknown;
   /** The deadline of the question; 0 means none. */
   deadlineMs: number;
+  /** The users and groups who may answer; empty if everybody may. */
+  approvers: string[];
+  /** Why the agent has refused the previous answer, or "". */
+  refusal: string;
   /** The JSON Schema of the answer, if the agent has sent one. */
   schema?: Record<string, unknown>;
 }
 
-/** The field `ask` of a TASK.UPDATE. Of a sealed task, the broker gets only the deadline. Throws INVALID_REQUEST. */
+/** The field `ask` of a TASK.UPDATE. Of a sealed task, the broker gets only the deadline and the approvers. Throws INVALID_REQUEST. */
 export function askFields(
-  { choices, type, schema, timeoutMs, default: preset }: AskOptions,
+  { choices, type, schema, timeoutMs, default: preset, approvers }: AskOptions,
   isSealed: boolean,
 ): Fields | undefined {
   checkType(type);
   checkSchema(schema);
+  checkApprovers(approvers);
   if (choices !== undefined && !(Array.isArray(choices) && choices.length))
     throw invalidRequest("`choices` must be an array with values");
   if (preset !== undefined && timeoutMs === undefined)
@@ -69,8 +77,20 @@ export function askFields(
     schema: isSealed ? undefined : jsonSchemaOf(schema),
     timeout_ms: wholeMs(timeoutMs),
     default: preset,
+    approvers: approvers && [...approvers],
   };
   return Object.values(fields).some((value) => value !== undefined) ? fields : undefined;
+}
+
+/** Throws INVALID_REQUEST. An empty list must not mean that everybody may answer. */
+export function checkApprovers(approvers: unknown): void {
+  if (approvers === undefined) return;
+  const hasNames =
+    Array.isArray(approvers) && approvers.every((each) => each && typeof each === "string");
+  if (hasNames && approvers.length >= 1 && approvers.length <= APPROVERS_MAX) return;
+  throw invalidRequest(
+    `\`approvers\` must be an array of 1 to ${APPROVERS_MAX} users and groups, such as ["ana", "group:finance"]`,
+  );
 }
 
 /** Throws INVALID_REQUEST. */
@@ -96,7 +116,20 @@ export function questionFrom(fields: Fields): Question {
     choices = [],
     type = "",
     deadline_ms: deadlineMs = 0,
+    approvers = [],
+    refusal = "",
   } = fields;
-  const question = { id, value, agent, choices, type, default: fields.default ?? null, deadlineMs };
+  const preset = fields.default ?? null;
+  const question = {
+    id,
+    value,
+    agent,
+    choices,
+    type,
+    default: preset,
+    deadlineMs,
+    approvers,
+    refusal,
+  };
   return fields.schema ? { ...question, schema: fields.schema } : question;
 }

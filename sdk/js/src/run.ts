@@ -5,6 +5,7 @@
  * and ends when it only waits. docs/design/replay.md#runs has the reasons.
  */
 
+import { ReceivedAnswers } from "./answer-records.js";
 import { argumentDigests } from "./call-arguments.js";
 import { scopeOf } from "./context.js";
 import { differenceText } from "./differences.js";
@@ -101,6 +102,7 @@ export class Run {
   readonly prologue: Call[] = [];
   /** Set by a simulation, whose script would give the same answer for ever. */
   onUnfitAnswer?: (problem: InvalidValue) => void;
+  readonly answers = new ReceivedAnswers();
   readonly snapshot: Snapshot;
   readonly waits: Waits;
   readonly branches: Branches;
@@ -291,8 +293,13 @@ export class Run {
   rethrow(failure: unknown): never {
     const missingKey = this.link.missingKeyIn(failure);
     if (!missingKey) throw failure;
-    this.link.missingKey = missingKey;
-    this.stop(new Mismatch("type", undefined, undefined, missingKey.code));
+    return this.endAttempt(missingKey);
+  }
+
+  /** Stop the run, and give this error to the worker. The function cannot catch it. */
+  endAttempt(failure: Error & { code?: string }): never {
+    this.link.endedBy ??= failure;
+    this.stop(new Mismatch("type", undefined, undefined, failure.code));
     throw new Suspended();
   }
 

@@ -15,6 +15,7 @@
  * for this agent.
  */
 
+import type { Answered } from "./answer-records.js";
 import { ask } from "./asking.js";
 import { addCleanup, CLEANUP_OF, cleanUp, missingCleanups } from "./cleanup.js";
 import type { CommandClient } from "./commands.js";
@@ -222,6 +223,14 @@ export class RunningTask {
   ask(question: unknown, options?: AskOptions): Promise<Untyped>;
   ask(question: unknown, options: AskOptions = {}): Promise<unknown> {
     return this.#call("ask", (run) => ask(run, question, options));
+  }
+
+  /**
+   * Who has given the latest answer that `ask` or `approve` has returned; with a name, to the question
+   * of that name. It is the same in each run. Undefined before the first answer, and after a `save`.
+   */
+  lastAnswer(name?: string): Answered | undefined {
+    return this.#callersRun()?.answers.latest(name);
   }
 
   /**
@@ -467,6 +476,7 @@ export class RunningTask {
         throw invalidRequest("`save` cannot be inside a fan-out or a timeout: call it after them");
       const copy = storedCopy(snapshot, "snapshot");
       this.#snapshot = snapshot;
+      if (!run.step) run.answers.clear(); // a run that starts from the snapshot passes no question
       if (!this.id) return;
       markNumbers(copy, run);
       const sends = this.#takeSends();
@@ -1027,7 +1037,7 @@ export class RunningTask {
       Object.assign(fields, {
         state: "input-required",
         event: asked.question,
-        ask: asked.fields,
+        ask: asked.refusal ? { ...asked.fields, refusal: asked.refusal } : asked.fields,
         // A caller of release 0.7 cannot answer a sealed question that has a key.
         question_key:
           this.#link.seal && !fields.wait && !stored.interrupted ? undefined : asked.key,

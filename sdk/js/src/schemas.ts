@@ -2,10 +2,12 @@
 
 import { invalidRequest, RequestError } from "./errors.js";
 import type { RunningTask } from "./running-task.js";
+import { type Gap, gapsIn } from "./unknown-keys.js";
 import { placeOf, type Untyped } from "./values.js";
 import type { WorkFunction } from "./workers.js";
 
 const SCHEMA_CHARS_MAX = 16 * 1024; // the broker drops a larger one
+const TARGET = "draft-2020-12";
 const ISSUES_SHOWN = 5; // the reason of a task is short
 
 /** The JSON Schemas of the inputs of functions that `typed` has returned. @internal */
@@ -85,7 +87,7 @@ function withoutPrivateText(key: string, part: Untyped): unknown {
 
 /** What Standard JSON Schema adds to a Standard Schema. */
 interface WithJsonSchema {
-  jsonSchema?: { input(options: { target: string }): unknown };
+  jsonSchema?: { input(options: { target: string; libraryOptions?: object }): unknown };
 }
 
 /** The JSON Schema of what a schema accepts, for forms, if its library offers one. @internal */
@@ -96,10 +98,31 @@ export function jsonSchemaOf(
   const converter = (schema?.["~standard"] as WithJsonSchema | undefined)?.jsonSchema;
   if (!converter) return undefined;
   try {
-    const json = JSON.stringify(converter.input({ target: "draft-2020-12" }), replacer);
+    const json = JSON.stringify(converter.input({ target: TARGET }), replacer);
     return json.length <= SCHEMA_CHARS_MAX ? JSON.parse(json) : undefined;
   } catch {
     return undefined; // some types have none, such as a Date
+  }
+}
+
+const completeSchemas = new WeakMap<Schema, Record<string, unknown> | undefined>();
+
+/** The gaps of a value that a schema has accepted. Only its JSON Schema names the fields. @internal */
+export function gapsFor(schema: Schema, value: unknown): Gap[] {
+  if (typeof value !== "object" || value === null) return [];
+  if (!completeSchemas.has(schema)) completeSchemas.set(schema, completeSchemaOf(schema));
+  const complete = completeSchemas.get(schema);
+  return complete ? gapsIn(value, complete) : [];
+}
+
+function completeSchemaOf(schema: Schema): Record<string, unknown> | undefined {
+  const converter = (schema["~standard"] as WithJsonSchema).jsonSchema;
+  try {
+    // With this option, zod describes the other fields of an object that contains a Date.
+    const libraryOptions = { unrepresentable: "any" };
+    return converter?.input({ target: TARGET, libraryOptions }) as Record<string, unknown>;
+  } catch {
+    return undefined;
   }
 }
 

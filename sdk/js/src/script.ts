@@ -35,6 +35,25 @@ export class After {
   }
 }
 
+/**
+ * An answer of one user, for `approvers` and `lastAnswer`: `new AnswerFrom("ana", true, { groups: ["finance"] })`
+ *
+ * Other answers in a script have no user, and count also for a question with approvers.
+ */
+export class AnswerFrom {
+  constructor(
+    readonly user: string,
+    readonly value: unknown = true,
+    readonly options: { groups?: readonly string[]; onBehalfOf?: string } = {},
+  ) {}
+
+  /** @internal */
+  isAmong(approvers: string[]): boolean {
+    const groups = (this.options.groups ?? []).map((name) => `group:${name}`);
+    return [this.user, ...groups].some((name) => approvers.includes(name));
+  }
+}
+
 /** One value for each question or subtask with the same name, or several signals. */
 export class InOrder {
   readonly values: unknown[];

@@ -1,5 +1,6 @@
 /** Runs the function of a worker in a unit test: without a broker, with scripted answers, subtasks and signals. */
 
+import { ANSWERED } from "./answer-records.js";
 import { CLEANUP_OF } from "./cleanup.js";
 import { type RetryLater, TaskFailed } from "./errors.js";
 import { asTaskFailed, deciding, hasCode } from "./failures.js";
@@ -10,11 +11,11 @@ import { fits } from "./questions.js";
 import { Event } from "./retry.js";
 import { CAPABILITY } from "./routing.js";
 import { RunningTask } from "./running-task.js";
-import { resolved, type Script, ScriptedValues, signalsOf } from "./script.js";
+import { AnswerFrom, resolved, type Script, ScriptedValues, signalsOf } from "./script.js";
 import { CONTINUED, RECORD } from "./snapshots.js";
 import { StandIn, type StoredTask } from "./stand-in.js";
 import type { StepFunction } from "./steps.js";
-import { decodePayload, jsonCopy, printedJson } from "./values.js";
+import { asciiJson, decodePayload, jsonCopy, printedJson } from "./values.js";
 import { pause, Suspended } from "./waits.js";
 import { base64, encodeMessage, type Fields, fromBase64, messageFrom } from "./wire.js";
 import type { WorkFunction } from "./workers.js";
@@ -69,6 +70,12 @@ interface Delivery {
   headers: Record<string, string>;
 }
 
+interface ScriptedAnswer {
+  dueMs: number;
+  value: unknown;
+  from?: AnswerFrom;
+}
+
 /** A replay does not match its journal. @internal */
 export class Paused extends Error {}
 
@@ -82,7 +89,7 @@ export class Simulation {
   readonly #questions: unknown[] = [];
   readonly #subtasks: Outcome["subtasks"] = [];
   /** The answers to open questions, by `question_key`. A task asks again if another wait ends first. */
-  readonly #lateAnswers = new Map<string, { dueMs: number; value: unknown }>();
+  readonly #lateAnswers = new Map<string, ScriptedAnswer>();
   #task?: SimulatedTask;
   #runs = 0;
   #stepCount = 0;
@@ -275,23 +282,38 @@ export class Simulation {
     if (endMs === Infinity) throw new Error(`the script has no answer to ${printedJson(question)}`);
     this.#lateAnswers.delete(key);
     broker.elapsedMs += Math.max(0, endMs - nowMs);
-    if (answer && answer.dueMs <= deadlineMs) return { value: answer.value, headers: {} };
-    return "default" in ask
-      ? { value: ask.default, headers: { "mq9-default": "true" } }
-      : undefined;
+    const recorded = (fields: Fields) => ({
+      [ANSWERED]: asciiJson({ ...fields, time_ms: broker.nowMs }, "record"),
+    });
+    if (answer && answer.dueMs <= deadlineMs) {
+      const { value, from } = answer;
+      return {
+        value,
+        headers: recorded({ user: from?.user, on_behalf_of: from?.options.onBehalfOf }),
+      };
+    }
+    if (!("default" in ask)) return undefined;
+    return {
+      value: ask.default,
+      headers: { "mq9-default": "true", ...recorded({ default: true }) },
+    };
   }
 
-  async #scriptedAnswer(asked: Fields, nowMs: number) {
+  async #scriptedAnswer(asked: Fields, nowMs: number): Promise<ScriptedAnswer | undefined> {
     const { event: question, ask = {} } = asked;
     this.#questions.push(question);
     const key = namesOfQuestion(asked).find((each) => this.#answers.has(each));
     if (key === undefined) return undefined;
-    const { delayMs, value } = await resolved(this.#answers.next(key), question);
+    const { delayMs, value: given } = await resolved(this.#answers.next(key), question);
+    const from = given instanceof AnswerFrom ? given : undefined;
+    const value = from ? from.value : given;
+    if (from && ask.approvers && !from.isAmong(ask.approvers))
+      throw new Error(`${from.user} is no approver of the question ${printedJson(question)}`);
     if (!fits(value, ask))
       throw new Error(
         `the answer in the script does not fit the question ${printedJson(question)}`,
       );
-    return { dueMs: nowMs + Math.ceil(delayMs), value };
+    return { dueMs: nowMs + Math.ceil(delayMs), value, from };
   }
 
   #continuation(task: StoredTask, wait: Fields): Delivery {

@@ -10,6 +10,7 @@
  * A durable run moves the answers into rows. Clients of earlier releases know only the first three fields.
  */
 
+import { recordIn } from "./answer-records.js";
 import { notSealed } from "./errors.js";
 import { digestOf, inputJson, storedName, valueWith } from "./history.js";
 import type { Message } from "./message.js";
@@ -36,6 +37,10 @@ interface Marks extends Partial<Identity> {
   unread?: boolean;
   /** A run has rejected its answer. */
   unfit?: boolean;
+  /** Who has given its answer: the header `mq9-answered`. */
+  answered?: Fields;
+  /** Why a run has asked the open question again. */
+  refusal?: string;
 }
 
 /** A question of the task. Its row has a value if it has an answer. */
@@ -45,6 +50,8 @@ export interface Asked {
   untilMs: number;
   /** `ask` of the TASK.UPDATE, if this run asks it. */
   fields?: Fields;
+  /** Why the previous answer was refused. */
+  refusal?: string;
   /** The key with which the question keeps its id while other branches continue. */
   key?: string;
   /** A run has used the answer before it saved the snapshot. */
@@ -182,7 +189,7 @@ function entryOf({ question, row: { value } }: Asked): unknown[] {
 }
 
 function marksOf(
-  { row, untilMs, isSaved, isUnread, stored }: Asked,
+  { row, untilMs, isSaved, isUnread, stored, refusal }: Asked,
   position: number,
   isSaving: boolean,
 ): Marks {
@@ -194,6 +201,8 @@ function marksOf(
     saved: isSaved || (isSaving && Boolean(stored)) || undefined,
     unread: isUnread || undefined,
     unfit: row.value?.fits === false || undefined,
+    answered: row.value?.answered,
+    refusal: row.value ? undefined : refusal,
   };
 }
 
@@ -261,7 +270,11 @@ export async function readSnapshot(link: TaskLink, name: string): Promise<Snapsh
 async function addAnswer({ current, seal, signal }: TaskLink, asked: Asked): Promise<void> {
   const answer = await current.loadValue({ signal });
   const isDefault = !seal && header(current.headers, "mq9-default");
-  asked.row.value = { ...valueWith(answer, "answer"), default: isDefault ? true : undefined };
+  asked.row.value = {
+    ...valueWith(answer, "answer"),
+    default: isDefault ? true : undefined,
+    answered: recordIn(current.headers),
+  };
   asked.untilMs = 0;
   asked.isUnread = true;
 }
@@ -277,6 +290,8 @@ function questionsIn(record: Fields, secret: string): Asked[] {
       saved,
       unread,
       unfit,
+      answered,
+      refusal,
     }: Marks = record.marks?.[index] ?? {};
     const call = name ? { name, key, place } : unnamedQuestion(secret, question);
     const row = newRow("answer", call, { ref: ref || index + 1 });
@@ -287,13 +302,14 @@ function questionsIn(record: Fields, secret: string): Asked[] {
         bytes: remark === BASE64 || undefined,
         default: remark === DEFAULT || undefined,
         fits: unfit ? false : undefined,
+        answered,
       };
     // Earlier releases have no mark `unread`. Their durable runs have moved each judged answer
     // into a row, and a rejected answer is followed by the same question.
     const next = record.questions[index + 1];
     const isRepeated = Boolean(next) && isEqual(next[0], question);
     const isUnread = answer.length > 0 && (unread || (Boolean(name) && !saved));
-    return { question, row, untilMs, isSaved: saved, isUnread, isRepeated };
+    return { question, row, untilMs, isSaved: saved, isUnread, isRepeated, refusal };
   });
 }
 

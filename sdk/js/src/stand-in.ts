@@ -32,7 +32,10 @@ export interface World {
 export class StandIn extends CommandClient {
   override lingerMs = 0;
   override busyMsMax = 1000;
-  override readonly names = new Names(async (name) => name, (lookup) => lookup);
+  override readonly names = new Names(
+    async (name) => name,
+    (lookup) => lookup,
+  );
   override readonly objects = new Objects(
     async (_target, payload, _options, headers) => this.#onPart(payload, headers),
     () => PAYLOAD_BYTES_MAX,
@@ -137,7 +140,7 @@ export class StandIn extends CommandClient {
         );
         return {};
       default:
-        return { snapshot: task.snapshot, steps: task.rows.length, backlog: true };
+        return { snapshot: task.snapshot, steps: task.rows.length, backlog: true, answers: [] };
     }
   }
 

@@ -8,7 +8,14 @@
  */
 
 import type { CommandClient } from "./commands.js";
-import { invalidRequest, Mq9Error, RequestTimeout, TaskEnded, TaskFailed, UnavailableError } from "./errors.js";
+import {
+  invalidRequest,
+  Mq9Error,
+  RequestTimeout,
+  TaskEnded,
+  TaskFailed,
+  UnavailableError,
+} from "./errors.js";
 import { type Address, Capability, type Payload, publicAddress } from "./message.js";
 import { shortReason } from "./reason.js";
 import { type CallOptions, GRACE_MS } from "./retry.js";

@@ -47,8 +47,8 @@ export class TaskLink {
   hasEnded = false;
   /** Why the program must stop its work. */
   stoppedBy?: Mq9Error;
-  /** The run has stopped, because the worker lacks a key. */
-  missingKey?: Mq9Error;
+  /** The error of `Run.endAttempt`, for example because the worker lacks a key. */
+  endedBy?: Error;
   /** Whether `sends` of a request can contain promises. */
   hasLateSends = false;
   /** Whether the worker shuts down: see draining.ts. */

@@ -1,5 +1,6 @@
 /** A task as its caller sees it: the caller can disconnect, and any client can continue with the id of the task. */
 
+import { ANSWERS_PROBE, type Answered, answeredFrom, ON_BEHALF_OF } from "./answer-records.js";
 import type { CommandClient, CommandOptions } from "./commands.js";
 import {
   type Content,
@@ -21,15 +22,31 @@ import {
   TaskEnded,
   TaskFailed,
   UnavailableError,
+  unavailable,
 } from "./errors.js";
 import { checkName, resultIn, storedName } from "./history.js";
 import { type Label, labelIn } from "./labels.js";
 import { type Payload, publicAddress } from "./message.js";
-import { clusterOf, fileIn, nameCluster, type Reference, type Repeater, referenceIn } from "./objects.js";
+import {
+  clusterOf,
+  fileIn,
+  nameCluster,
+  type Reference,
+  type Repeater,
+  referenceIn,
+} from "./objects.js";
 import { type Question, questionFrom } from "./questions.js";
 import { describe, shortReason } from "./reason.js";
 import type { StepKind } from "./replay/journal.js";
-import { Backoff, type CallOptions, Closed, callUntil, Event, GRACE_MS, timeLeftMs } from "./retry.js";
+import {
+  Backoff,
+  type CallOptions,
+  Closed,
+  callUntil,
+  Event,
+  GRACE_MS,
+  timeLeftMs,
+} from "./retry.js";
 import { type Routing, routingFrom } from "./routing.js";
 import { checked, checkSchema, type WithSchema } from "./schemas.js";
 import {
@@ -62,7 +79,7 @@ const VALUE_FIELDS = [
   ..."result bytes parts default id node reason state candidates exception nested_keys base $sealed".split(
     " ",
   ),
-  ..."types fits unfit class subclasses".split(" "),
+  ..."types fits unfit answered class subclasses".split(" "),
 ];
 const BASE64 = /^[A-Za-z0-9+/]*={0,2}$/;
 // With its generation. The zeros mark a question beside another wait.
@@ -125,6 +142,8 @@ export interface TaskStatus {
    * The signals that the task has accepted and its function has not read, once the task has ended.
    */
   unreadSignals: { number: number; name: string; timeMs: number }[];
+  /** Who has answered the questions of the task, the oldest answer first. */
+  answers: Answered[];
   /** The number of replay warnings. `Task.steps` has their texts. */
   warnings: number;
   /** The calls that differ, if a replay has paused the task. */
@@ -175,6 +194,8 @@ export interface StoredStep {
   durationMs: number;
   dueMs: number;
   error: string;
+  /** Who has answered, if this is an answer with a record. It is a part of the result. */
+  answered?: Answered;
   /** The model and its usage, if the step has called a language model. */
   model?: string;
   usage?: Usage;
@@ -188,6 +209,14 @@ export interface StoredStep {
 
 /** The result of a task as its status has it. */
 export type Completed = Pick<TaskStatus, "result" | "resultObject"> & { hasFiles?: boolean };
+
+/** The options of `Task.answer`. */
+export interface AnswerOptions extends CallOptions {
+  /** The `id` of a Question. */
+  question?: string;
+  /** The person for whom this program answers. The task stores it as the claim of the program's user. */
+  onBehalfOf?: string;
+}
 
 export interface StreamOptions {
   /** The `cursor` of an earlier item. */
@@ -312,10 +341,7 @@ export class Task {
     const nodes: TaskNode[] = [];
     let after: string | undefined;
     do {
-      const reply = await this.#command("TASK.TREE", this.#address,
-        { after },
-        options,
-      );
+      const reply = await this.#command("TASK.TREE", this.#address, { after }, options);
       for (const item of reply.tasks) {
         const { node, parent = null, mail_address: mailAddress, agent = "", task } = item;
         const { id, state, reason, attempt, createdMs, updatedMs } = taskStatus(
@@ -349,7 +375,9 @@ export class Task {
     await this.#openWithKey(options); // only the owner gets results
     const steps: StoredStep[] = [];
     do {
-      const reply = await this.#command("TASK.STEPS", this.#address,
+      const reply = await this.#command(
+        "TASK.STEPS",
+        this.#address,
         { after, values: true },
         options,
       );
@@ -366,7 +394,7 @@ export class Task {
    * could have invented it.
    */
   async #questionOfSubtask(fields: Fields, seal: TaskSeal): Promise<Question | null> {
-    const { id, sealed, deadline_ms } = fields;
+    const { id, sealed } = fields;
     if (!sealed) return null;
     try {
       const { value, head, sender } = await this.client.sealer.openQuestion(sealed, seal);
@@ -374,7 +402,7 @@ export class Task {
       const asker = this.#askers.get(id) ?? { address: head.to, id: head.id, agent: sender };
       if (asker.id !== head.id || asker.agent !== sender) return null;
       this.#askers.set(id, asker);
-      return questionFrom({ id, agent: sender, deadline_ms, question: value });
+      return questionFrom({ ...unsealedFields(fields), agent: sender, question: value });
     } catch (failure) {
       this.client.logger.warn(`cannot open the question of a subtask: ${failure}`);
       return null;
@@ -386,12 +414,7 @@ export class Task {
     if (!this.#seal) return questionFrom(fields);
     if (!OWN_QUESTION.test(fields.id)) return this.#questionOfSubtask(fields, this.#seal);
     const { value } = await this.client.sealer.openValue(fields.question, "event", this.#seal);
-    return questionFrom({
-      id: fields.id,
-      agent: fields.agent,
-      deadline_ms: fields.deadline_ms,
-      question: value,
-    });
+    return questionFrom({ ...unsealedFields(fields), agent: fields.agent, question: value });
   }
 
   /**
@@ -659,16 +682,22 @@ export class Task {
    */
   async answer(
     payload: Payload,
-    { question: given, ...options }: CallOptions & { question?: string } = {},
+    { question: given, ...options }: AnswerOptions = {},
   ): Promise<boolean> {
     if (!this.#seal) checkSealOptions(options);
-    const { state, generation, question_id: openSince } = await this.#get({ limit: 0 }, options);
+    const { onBehalfOf } = options;
+    if (onBehalfOf !== undefined && typeof onBehalfOf !== "string")
+      throw invalidRequest("`onBehalfOf` must be the name of a person");
+    const reply = await this.#get(onBehalfOf ? ANSWERS_PROBE : { limit: 0 }, options);
+    if (onBehalfOf && !reply.answers)
+      throw unavailable("answers on behalf of a person need the newest release on all brokers");
+    const { state, generation, question_id: openSince } = reply;
     let id = given || this.#subtaskQuestion;
     if (!id && state === "working" && !openSince && !this.#knowsOwnQuestion)
       id = await this.#onlyQuestionOfSubtask(options);
     if (id && !OWN_QUESTION.test(id)) {
       if (this.#seal) return this.#answerSealedSubtask(id, payload, options);
-      return isAccepted(this.#change("TASK.ANSWER", { id, answer: payload ?? null }, options));
+      return this.#answerSubtask(id, payload ?? null, options);
     }
     const seen = id ? Number(OWN_QUESTION.exec(id)?.[1]) : this.#lastEvent || generation;
     if (openSince && seen >= openSince) return this.#postAnswer(payload, openSince, options); // other branches may have continued
@@ -676,7 +705,11 @@ export class Task {
     return this.#postAnswer(payload, generation, options);
   }
 
-  async #answerSealedSubtask(id: string, payload: Payload, options: CallOptions): Promise<boolean> {
+  async #answerSealedSubtask(
+    id: string,
+    payload: Payload,
+    options: AnswerOptions,
+  ): Promise<boolean> {
     const nodes = this.#askers.has(id) ? [] : await this.tree(options);
     const asker = this.#askers.get(id);
     if (!asker) {
@@ -688,16 +721,29 @@ export class Task {
     const head = { ...newHead("answer", asker.address, newId(), asker.id), type: "json" };
     const json = encodeJson(payload ?? null, "answer");
     const answer = await this.client.sealer.sealValue(asker.agent, head, json);
-    return isAccepted(this.#change("TASK.ANSWER", { id, answer }, options));
+    return this.#answerSubtask(id, answer, options);
+  }
+
+  #answerSubtask(id: string, answer: unknown, options: AnswerOptions): Promise<boolean> {
+    const fields = { id, answer, on_behalf_of: options.onBehalfOf || undefined };
+    return isAccepted(this.#change("TASK.ANSWER", fields, options));
   }
 
   /** `generation` is that of the event with the question. */
-  async #postAnswer(payload: Payload, generation: number, options: CallOptions): Promise<boolean> {
+  async #postAnswer(
+    payload: Payload,
+    generation: number,
+    options: AnswerOptions,
+  ): Promise<boolean> {
     let question = this.#question;
     if (this.#lastEvent !== generation)
       question = (await this.#get({ after: generation - 1, limit: 1 }, options)).events?.[0]?.event;
     const head = await this.#answerHead(question);
-    const headers = { "mq9-task": this.#task, "mq9-if-generation": String(generation) };
+    const headers = {
+      "mq9-task": this.#task,
+      "mq9-if-generation": String(generation),
+      ...(options.onBehalfOf && { [ON_BEHALF_OF]: options.onBehalfOf }),
+    };
     const sending = { msgId: this.client.nextId(), ...options, sealFor: this.#seal?.agent };
     return isAccepted(
       this.request(() => this.client.post(this.#address, payload, sending, headers, head)),
@@ -768,7 +814,9 @@ export class Task {
   ): Promise<void> {
     await this.#get({ limit: 0 }, options); // finds the current address
     await this.#openWithKey(options); // the mailbox of an agent is private
-    await this.#command("TASK.DECIDE", this.#ownerAddress(),
+    await this.#command(
+      "TASK.DECIDE",
+      this.#ownerAddress(),
       { decision, if_generation: generation },
       { ...options, msgId: this.client.nextId() },
     );
@@ -788,7 +836,9 @@ export class Task {
   /** Delete an ended task with its subtasks, steps, files, dead letter and copies in its session. */
   async delete(options: CallOptions = {}): Promise<void> {
     await this.#get({ limit: 0 }, options); // finds the current address
-    await this.#command("TASK.DELETE", this.#ownerAddress(),
+    await this.#command(
+      "TASK.DELETE",
+      this.#ownerAddress(),
       {},
       { ...options, msgId: this.client.nextId() },
     );
@@ -841,7 +891,9 @@ export class Task {
   /** Cancel the task. Its worker stops within a second. Throws TaskEnded if the task has ended otherwise. */
   async cancel(reason?: string, options: CallOptions = {}): Promise<void> {
     await this.#get({ limit: 0 }, options); // finds the current address
-    await this.#command("TASK.CANCEL", this.#address,
+    await this.#command(
+      "TASK.CANCEL",
+      this.#address,
       { reason: shortReason(reason ?? "") || undefined },
       options,
     );
@@ -852,12 +904,7 @@ export class Task {
    * the task is not delayed any more, and TaskEnded.
    */
   async move(options: DueOptions & CallOptions = {}): Promise<number> {
-    return (
-      await this.#command("TASK.MOVE", this.#address,
-        dueFields(options),
-        options,
-      )
-    ).due_ms;
+    return (await this.#command("TASK.MOVE", this.#address, dueFields(options), options)).due_ms;
   }
 
   #follow(endMs: number, get: () => Promise<Fields>): Promise<Fields> {
@@ -879,7 +926,12 @@ export class Task {
     });
   }
 
-  #command(name: string, address: string, fields: Fields, options: CommandOptions): Promise<Fields> {
+  #command(
+    name: string,
+    address: string,
+    fields: Fields,
+    options: CommandOptions,
+  ): Promise<Fields> {
     return this.request(() => this.client.command(name, [address, this.#task], fields, options));
   }
 
@@ -921,6 +973,11 @@ export async function signalFields(
     ...fields,
     value: await client.sealer.sealValue(seal.agent, head, encodeJson(fields, "value")),
   };
+}
+
+/** What the broker knows of a sealed question. */
+function unsealedFields({ id, deadline_ms, approvers, refusal }: Fields): Fields {
+  return { id, deadline_ms, approvers, refusal };
 }
 
 async function isAccepted(answer: Promise<unknown>): Promise<boolean> {
@@ -1028,6 +1085,7 @@ function storedStep(item: Fields): StoredStep {
     error,
     ...times,
     ...usageIn(item),
+    ...(kind === "answer" && value?.answered && { answered: answeredFrom(value.answered) }),
     result: isReadable ? resultIn(value) : value,
   };
 }
@@ -1064,6 +1122,7 @@ export function taskStatus(id: string, fields: Fields): TaskStatus {
     unreadSignals: (fields.unread_signals ?? []).map(
       ({ number, name, time_ms: timeMs }: Fields) => ({ number, name, timeMs }),
     ),
+    answers: (fields.answers ?? []).map((record: Fields) => answeredFrom(record)),
     warnings: fields.warnings ?? 0,
     pause: pauseIn(fields.waiting),
     result: fields.result ?? null,

@@ -5,7 +5,7 @@
  * model response, and for a tool the call as the model has written it.
  */
 
-import type { ModelMessage, ProviderMetadata } from "ai";
+import type { ModelMessage, ProviderMetadata, Tool } from "ai";
 import { currentTask, newContext } from "../context.js";
 import { Mq9Error, TaskFailed } from "../errors.js";
 import { hasCode } from "../failures.js";
@@ -17,6 +17,7 @@ import type { RunningTask } from "../running-task.js";
 import { newId } from "../sealing.js";
 import type { Tokens } from "../usage.js";
 import { type Budget, budgetWithin } from "./budget.js";
+import { resultSchema } from "./caller-results.js";
 import { Conversation } from "./conversation/conversation.js";
 import { resultMessage, type ToolOutput } from "./conversation/messages.js";
 import { Meter } from "./meter.js";
@@ -40,6 +41,8 @@ export interface RunOptions {
   toolsWithSteps?: string | readonly string[];
   /** The tools without `execute` whose results the caller provides, for example a web page. Other such tools end the agent. */
   toolsOfCaller?: string | readonly string[];
+  /** The users and groups who may approve calls: one list for all tools, or lists by the names of tools. */
+  approvers?: readonly string[] | Record<string, readonly string[]>;
   /** What a message does that arrives during a turn; `wait` by default. */
   ifBusy?: "wait" | "interrupt" | "refuse";
   /** With false, the agent ignores the session. */
@@ -98,6 +101,8 @@ export class AgentRun {
   readonly #budget: Budget;
   readonly #meter: Meter;
   readonly #decisions = new Map<string, boolean>(); // by the name of the question
+  readonly #unmadeCalls = new Map<string, ToolCall>(); // of the latest response, by id
+  readonly #outer?: AgentRun;
   #scope = "";
   #responses = 0;
   #hasFailedRequest = false; // the latest model call, also that of a hook
@@ -111,6 +116,7 @@ export class AgentRun {
   ) {
     this.#agent = hash(JSON.stringify(agentId ?? instructions ?? "")).slice(0, 12);
     const outer = currentRun();
+    this.#outer = outer;
     this.#steps = new KeyedSteps(task);
     this.#recordedError = new RecordedError(this.#steps);
     this.#budget = budgetWithin(
@@ -186,6 +192,7 @@ export class AgentRun {
   async end(responses: ModelMessage[]): Promise<void> {
     this.#check();
     if (this.#recordedError.exists) throw new Error("this agent has failed in an earlier run");
+    await this.#checkUnmadeCalls();
     await this.conversation.end(responses);
   }
 
@@ -234,6 +241,7 @@ export class AgentRun {
 
   /** The stored response, or that of the request. */
   async callModel(model: ModelName, request: ModelRequest): Promise<unknown> {
+    if (this.#unmadeCalls.size) await this.#checkUnmadeCalls();
     const response = await this.#modelStep(`${this.#scope} ${this.#responses}`, model, request);
     this.#responses++;
     this.#hasFailedStep = false;
@@ -310,6 +318,35 @@ export class AgentRun {
 
   // --- Tools ------------------------------------------------------------------------------------------------------
 
+  /** The latest response of the model has this call. */
+  onCallRequested(call: ToolCall): void {
+    this.#unmadeCalls.set(call.toolCallId, call);
+  }
+
+  /** The SDK has passed a call to its tool. */
+  onCallMade(call: ToolCall): void {
+    this.#unmadeCalls.delete(call.toolCallId);
+  }
+
+  /**
+   * Pause if the agent goes on without a call that an earlier run has asked about, or has made. The
+   * SDK gives the model only an error if a release has renamed the tool or changed its parameters.
+   */
+  async #checkUnmadeCalls(): Promise<void> {
+    const calls = [...this.#unmadeCalls.values()];
+    this.#unmadeCalls.clear();
+    const steps = this.#steps;
+    for (const call of calls) {
+      const approval = steps.unusedCall(this.#questionName(call));
+      const unused =
+        steps.unusedStep(toolStepName(call.toolName), this.#keyOf(call)) ??
+        steps.unusedCall(this.#nameOf(call)) ??
+        steps.unusedCall(`call ${this.#nameOf(call)}`) ??
+        (approval && !(await steps.isRefused(approval)) ? approval : undefined);
+      if (unused) await steps.pauseFor(unused, "restore the name and the parameters of its tool");
+    }
+  }
+
   /** The stored result, or that of the function, which must be JSON. */
   callTool(call: ToolCall, work: () => Promise<unknown>): Promise<unknown> {
     const { toolName, toolCallId } = call;
@@ -324,7 +361,7 @@ export class AgentRun {
         { operation: "execute_tool", target: toolName, attributes },
         work,
       );
-    return this.#step(`tool ${toolName.slice(0, NAME_CHARS_MAX)}`, this.#keyOf(call), traced);
+    return this.#step(toolStepName(toolName), this.#keyOf(call), traced);
   }
 
   /** Keep the result of a call in case the turn is stopped. It must equal the message of the SDK, or it is stored twice. */
@@ -357,9 +394,22 @@ export class AgentRun {
     const name = this.#questionName(call);
     if (!this.#decisions.has(name)) {
       const question = questionAbout("approve", call);
-      this.#decisions.set(name, await this.task.ask(question, { name, type: "boolean" }));
+      const approvers = this.#approversOf(call.toolName);
+      this.#decisions.set(
+        name,
+        await this.task.ask(question, { name, type: "boolean", approvers }),
+      );
     }
     return this.#decisions.get(name) === true;
+  }
+
+  /** A subagent without approvers of its own has those of the agent that has started it. */
+  #approversOf(toolName: string): readonly string[] | undefined {
+    const { approvers = {} } = this.options;
+    if (Array.isArray(approvers)) return approvers;
+    const own = Object.entries(approvers).find(([name]) => name === toolName)?.[1];
+    if (own || !this.#outer) return own;
+    return this.#outer.#approversOf(toolName);
   }
 
   /** Whether the caller has refused this call in an earlier run, and the present code does not ask. */
@@ -371,11 +421,10 @@ export class AgentRun {
   }
 
   /** Ask the caller for the result of a tool that runs elsewhere. */
-  askForResult(call: ToolCall): Promise<unknown> {
-    return this.task.ask(questionAbout("call", call), {
-      name: `call ${this.#nameOf(call)}`,
-      type: "any",
-    });
+  async askForResult(call: ToolCall, tool: Tool): Promise<unknown> {
+    const name = `call ${this.#nameOf(call)}`;
+    const schema = await resultSchema(tool, Boolean(this.#steps.unusedCall(name)?.ended));
+    return this.task.ask(questionAbout("call", call), { name, type: "any", schema });
   }
 
   /** The result of a subtask, which shares the budget. That of a hand-off writes to the live output. Throws TaskFailed. */
@@ -423,6 +472,10 @@ export class AgentRun {
       throw failure;
     }
   }
+}
+
+function toolStepName(toolName: string): string {
+  return `tool ${toolName.slice(0, NAME_CHARS_MAX)}`;
 }
 
 /** @internal */

@@ -60,7 +60,9 @@ export function stepModel(given: LanguageModel, run: AgentRun): Model {
         const response = fromStored<Response>(await run.callModel(model, request));
         for (const part of response.content) {
           if (part.type !== "tool-call") continue;
-          run.output.toolCall({ ...part, input: inputOf(part) });
+          const call = { ...part, input: inputOf(part) };
+          run.output.toolCall(call);
+          run.onCallRequested(call);
           run.callMetadata.set(part.toolCallId, part.providerMetadata);
         }
         return response;

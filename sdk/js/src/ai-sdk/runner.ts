@@ -3,7 +3,8 @@
 import { type ModelMessage, ToolLoopAgent } from "ai";
 import { currentTask } from "../context.js";
 import { invalidRequest, TaskFailed } from "../errors.js";
-import { printedJson } from "../values.js";
+import { checkApprovers } from "../questions.js";
+import { kindOf, printedJson } from "../values.js";
 import { AgentRun, type RunOptions, type ToolCall } from "./agent-run.js";
 import { checkBudget } from "./budget.js";
 import { withCopy } from "./contexts.js";
@@ -206,6 +207,19 @@ function checkArguments(agent: AnyAgent, options: AgentOptions): void {
   if (!["wait", "interrupt", "refuse"].includes(ifBusy))
     throw invalidRequest('`ifBusy` must be "wait", "interrupt" or "refuse"');
   checkBudget(budget);
+  checkToolApprovers(agent.settings, options.approvers);
+}
+
+/** With a misspelled name, everybody could approve the tool. */
+function checkToolApprovers(settings: Settings, approvers: AgentOptions["approvers"]): void {
+  const isByTool = kindOf(approvers) === "Object";
+  if (!isByTool) checkApprovers(approvers);
+  for (const [name, list] of isByTool ? Object.entries(approvers ?? {}) : []) {
+    checkApprovers(list ?? []);
+    const canBeTool = Object.hasOwn(settings.tools ?? {}, name) || settings.prepareCall;
+    if (!canBeTool)
+      throw invalidRequest(`\`approvers\` names ${name}, which is no tool of the agent`);
+  }
 }
 
 function promptOf(payload: unknown): string {

@@ -88,6 +88,7 @@ function stepTool(toolName: string, tool: Tool, run: AgentRun): Tool {
   const execute = (input: unknown, options: CallOptions) =>
     run.guard(async () => {
       const call = { toolName, toolCallId: options.toolCallId, input };
+      run.onCallMade(call);
       try {
         const output = await outputOf(tool, call, options, run);
         run.output.toolResult(call, output);
@@ -113,7 +114,7 @@ async function outputOf(
   };
   if (await run.wasRefused(call)) throw new Error(REFUSAL);
   if (tool[SUBTASK]) return kept(await askAgent(tool[SUBTASK], call, run));
-  if (!tool.execute) return kept(await run.askForResult(call));
+  if (!tool.execute) return kept(await run.askForResult(call, tool));
   if ([run.options.toolsWithSteps].flat().includes(call.toolName)) return kept(await work());
   let hasRun = false;
   const outcome = (await run.callTool(call, async () => {

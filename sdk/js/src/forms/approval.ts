@@ -1,5 +1,6 @@
 /** An approval: a question whose result is true only after a clear yes. */
 
+import { answeredFrom } from "../answer-records.js";
 import type { Scope } from "../context.js";
 import { TimeoutExpired } from "../errors.js";
 import type { AskOptions } from "../questions.js";
@@ -12,6 +13,8 @@ export interface ApproveOptions {
   name?: string;
   /** Without an answer in this time, the result is false. */
   timeoutMs?: number;
+  /** Only these users, and members of groups such as `group:finance`, may answer. The broker enforces it. */
+  approvers?: readonly string[];
 }
 
 /** See `RunningTask.approve`. `ask` has its question, and takes the options. */
@@ -19,10 +22,10 @@ export async function approve(
   run: Run,
   scope: Scope,
   ask: (options: AskOptions) => Promise<unknown>,
-  { name, timeoutMs }: ApproveOptions,
+  { name, timeoutMs, approvers }: ApproveOptions,
 ): Promise<boolean> {
   const isApproved = async (options?: AskOptions) =>
-    (await ask({ name, type: "boolean", ...options })) === true;
+    (await ask({ name, approvers, type: "boolean", ...options })) === true;
   if (timeoutMs === undefined) return isApproved();
   if (!run.link.seal) return isApproved({ timeoutMs, default: false });
 
@@ -32,6 +35,7 @@ export async function approve(
   } catch (failure) {
     const isOwnExpiry = failure instanceof TimeoutExpired && !scope.form?.signal?.aborted;
     if (!isOwnExpiry) throw failure;
+    run.answers.add(name, answeredFrom({ default: true }));
     return false;
   }
 }

@@ -17,6 +17,7 @@ export type MismatchCode =
   | "loser"
   | "timing"
   | "type"
+  | "unused"
   | "items";
 
 // Records of release 0.7 and older have two digests in place of `args`. These are their names.

@@ -1,0 +1,77 @@
+/**
+ * Finds the objects in a value that lack a declared field, and have a key that nobody has declared.
+ * Such a key is probably a misspelled field, which a schema drops in silence. No IO.
+ */
+
+import { kindOf } from "./values.js";
+import type { Fields } from "./wire.js";
+
+/** One object in a value. */
+export interface Gap {
+  path: (string | number)[];
+  missing: string[];
+  unknown: string[];
+}
+
+/** The gaps of a value that fits this JSON Schema otherwise. */
+export function gapsIn(value: unknown, schema: Fields): Gap[] {
+  return new GapFinder(schema).find(value, schema, []);
+}
+
+class GapFinder {
+  constructor(private readonly root: Fields) {}
+
+  find(value: unknown, part: Fields, path: Gap["path"]): Gap[] {
+    if (!Array.isArray(value) && kindOf(value) !== "Object") return [];
+    // Of a union, the member counts that explains the value best.
+    const gapsByMember = this.#members(part)
+      .filter((member) => canDescribe(member, value as Fields))
+      .map((member) => this.#inMember(value as Fields, member, path));
+    return gapsByMember.sort((one, other) => one.length - other.length)[0] ?? [];
+  }
+
+  #inMember(value: Fields, member: Fields, path: Gap["path"]): Gap[] {
+    if (Array.isArray(value)) {
+      return value.flatMap((item, index) =>
+        this.find(item, member.prefixItems?.[index] ?? member.items, [...path, index]),
+      );
+    }
+    const { properties = {}, additionalProperties: others, patternProperties } = member;
+    const isDeclared = (key: string) => Object.hasOwn(properties, key);
+    const missing = Object.keys(properties).filter((name) => !Object.hasOwn(value, name));
+    const unknown =
+      others || patternProperties ? [] : Object.keys(value).filter((key) => !isDeclared(key));
+    const deeper = Object.entries(value).flatMap(([key, item]) =>
+      this.find(item, isDeclared(key) ? properties[key] : others, [...path, key]),
+    );
+    return missing.length && unknown.length ? [{ path, missing, unknown }, ...deeper] : deeper;
+  }
+
+  /** The alternatives of a part of the schema, without references. */
+  #members(given: unknown, seen = new Set<unknown>()): Fields[] {
+    if (seen.has(given)) return [];
+    seen.add(given);
+    const part: Fields = Object(given);
+    if (typeof part.$ref === "string") return this.#members(this.#referred(part.$ref), seen);
+    const union: unknown[] | undefined = part.anyOf ?? part.oneOf;
+    return union ? union.flatMap((each) => this.#members(each, seen)) : [part];
+  }
+
+  #referred(reference: string): unknown {
+    const names = reference.split("/").slice(1);
+    return names.reduce(
+      (part, name) => part?.[name.replaceAll("~1", "/").replaceAll("~0", "~")],
+      this.root,
+    );
+  }
+}
+
+/** Whether the type of a schema and its constant fields permit this object or array. */
+function canDescribe({ type, properties = {} }: Fields, value: Fields): boolean {
+  const ownType = Array.isArray(value) ? "array" : "object";
+  if (type !== undefined && ![type].flat().includes(ownType)) return false;
+  return Object.entries<Fields>(properties).every(
+    ([name, field]) =>
+      field?.const === undefined || !(name in value) || value[name] === field.const,
+  );
+}
