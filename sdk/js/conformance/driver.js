@@ -14,6 +14,7 @@ import {
   RetryLater,
   TaskFailed,
 } from "mq9";
+import { z } from "zod";
 import { ownKey } from "../dist/esm/agent-key.js";
 import { addressOf, ownerToken } from "../dist/esm/agent-names.js";
 import { InflightMessages } from "../dist/esm/inflight.js";
@@ -24,6 +25,7 @@ import { defaults } from "./defaults.js";
 import { formPrograms } from "./form-programs.js";
 import { replayScenario } from "./scenarios.js";
 
+const Booking = z.object({ name: z.string(), nights: z.int().default(1) });
 const logger = process.env.MQ9_DRIVER_LOG ? console : { warn() {}, error() {} };
 const objects = new Map(); // the results of earlier calls, by their ids
 const loops = new Map(); // the loops over these objects
@@ -382,6 +384,7 @@ async function answer({ id, on, call, args, options: given }, target) {
   // The suite ends the waits of a function with its run, and expects each answer as it was sent.
   if (objects.get(on) instanceof Actor) options.signal = undefined;
   if (call === "ask") options.type ??= "any";
+  if (options.type === "booking") Object.assign(options, { type: undefined, schema: Booking });
   let value;
   try {
     if (call === "next") {
