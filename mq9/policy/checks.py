@@ -13,11 +13,12 @@ from __future__ import annotations
 
 import re
 import string
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
 from enum import IntEnum
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
 from mq9.access.lines import Line, lines_of_kind, words_of
@@ -344,9 +345,10 @@ class Checks:
         self.quarantines = frozenset(check.into for check in self._checks.values() if check.into)
         self.guards = frozenset(check.guard.name for check in self._checks.values() if check.guard)
         self.names: ClusterNames | None = None  # the broker sets it before the first message
-        # The line that decides for a mailbox, or None.
+        # The line that decides for a mailbox, or None. The weak reference avoids a cycle, in which
+        # a replaced policy would stay with its cache.
         self.line_for: Callable[[bytes], Check | None] = lru_cache(_ADDRESSES_CACHED)(
-            self._line_for
+            partial(Checks._line_for, weakref.proxy(self))
         )
 
     def __bool__(self) -> bool:

@@ -17,7 +17,7 @@ from broker_node.access.control import Need
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
 from broker_node.commands.task_names import task_in
-from broker_node.commands.visibility import visible_routing
+from broker_node.commands.visibility import may_find, visible_routing
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.crowding import has_backlog, has_successor, is_blocked
 from broker_node.mailbox.reports.open_questions import oldest_questions, questions_mark
@@ -73,7 +73,9 @@ def handle(request: Request) -> None:
         mailbox, task, after, request, partial(_on_news, request, mailbox, task, body)
     )
     if body.questions_mark is not None:
-        watch.has_news = partial(_has_news, watch, partition.tasks.store, body.questions_mark)
+        watch.has_news = partial(
+            _has_news, partition.tasks.store, mailbox, task, after, body.questions_mark
+        )
     partition.run_after_task(
         mailbox, task, partial(partition.tasks.watches.wait, watch, wait_ms), request.fail
     )
@@ -93,13 +95,13 @@ def _check_not_undone(partition: Partition, mailbox: Mailbox, task: bytes, after
         )
 
 
-def _has_news(watch: TaskWatch, store: TaskStore, mark: str) -> bool:
+def _has_news(store: TaskStore, mailbox: Mailbox, task: bytes, after: int, mark: str) -> bool:
     """Return whether the task has changed, or a question in its tree has opened or closed."""
-    record = store.durable_record(watch.mailbox, watch.task)
+    record = store.durable_record(mailbox, task)
     return (
         record is None
         or record.has_ended
-        or record.generation > watch.after
+        or record.generation > after
         or questions_mark(record) != mark
     )
 
@@ -224,7 +226,12 @@ def _state_fields(
 
 def _why(request: Request, mailbox: Mailbox, task: Task) -> dict[str, Any]:
     """Return the fields that say why the task waits, and why this agent has it."""
-    reasons = WaitExplainer(request.partition, mailbox, is_receiver=request.is_receiver(mailbox))
+    reasons = WaitExplainer(
+        request.partition,
+        mailbox,
+        is_receiver=request.is_receiver(mailbox),
+        may_find=partial(may_find, request.access),
+    )
     fields = reasons.fields(task)
     if (choice := task.record.opening.choice) is not None:
         fields["routing"] = visible_routing(request.access, choice.routing)

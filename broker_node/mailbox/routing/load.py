@@ -28,6 +28,7 @@ class LoadQuery(msgspec.Struct, array_like=True, frozen=True):
 
     address: bytes
     idempotency_id: bytes = b""  # It includes the prefix of its owner.
+    is_for_pause: bool = False  # The reply needs only the pause, which saves counting the backlog.
 
 
 _queries: Final = msgspec.msgpack.Decoder(LoadQuery)
@@ -71,6 +72,9 @@ def load_of(writer: MessageWriter, query: LoadQuery) -> Load:
 
 
 def _load(writer: MessageWriter, mailbox: Mailbox, query: LoadQuery) -> Load:
+    pause = mailbox.definition.current_pause(writer.mailboxes.clock)
+    if query.is_for_pause:
+        return Load(exists=True, is_paused=pause is not None, pause=pause)
     summaries = writer.fetcher.groups.summaries(mailbox)
     served = {poll.params.group for poll in responding_polls(mailbox)}
     served.update(group.name for group in mailbox.groups.values() if _is_working(group))
@@ -101,7 +105,7 @@ def _load(writer: MessageWriter, mailbox: Mailbox, query: LoadQuery) -> Load:
         has_groups=bool(summaries),
         awaits_webhook=not backlogs and writer.mailboxes.events.wakes_worker(mailbox),
         is_watched="" in served or mailbox.waiters.watcher.is_connected,
-        is_paused=mailbox.definition.current_pause(writer.mailboxes.clock) is not None,
+        is_paused=pause is not None,
     )
 
 

@@ -220,6 +220,7 @@ class DiscoverFilters(TypedDict, total=False):
     verified: bool  # only agents whose card has a trusted signature
     explain: bool  # each agent has `match`: the skill, the sentence and the words that match
     clusters: bool  # also the agents of other clusters, see docs/run/federation.md
+    pauses: bool  # each agent whose mailbox is paused has `delivery_pause`
 
 
 class TaskSelection(TypedDict, total=False):
