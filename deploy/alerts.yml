@@ -1,10 +1,11 @@
 # Alerts for Prometheus. docs/reference/monitoring.md#alerts says what to do for each.
+# Each rule keeps the label `namespace`, which tells the clusters of one Prometheus apart.
 groups:
   - name: mq9
     rules:
       - alert: Mq9Down
         # The second part finds servers whose job has another name.
-        expr: up{job=~".*mq9.*"} == 0 or up == 0 and on (job) count by (job) (last_over_time(mq9_build_info[1d]))
+        expr: up{job=~".*mq9.*"} == 0 or up == 0 and on (namespace, job) count by (namespace, job) (last_over_time(mq9_build_info[1d]))
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -61,13 +62,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} rejects messages: its disk is full or has failed"
       - alert: Mq9SlotsUnavailable
-        expr: max(mq9_meta_slots_not_writable) > 0
+        expr: max by (namespace) (mq9_meta_slots_not_writable) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} slots of the cluster accept no messages: see `mq9 cluster status`"
       - alert: Mq9SlotsNotServed
-        expr: max(mq9_meta_slots) - sum(mq9_cluster_slots_served) > 0
+        # Brokers and meta nodes have different jobs, so only the namespace joins them.
+        expr: max by (namespace) (mq9_meta_slots) - sum by (namespace) (mq9_cluster_slots_served) > 0
         for: 2m
         labels: { severity: critical }
         annotations:
@@ -147,7 +149,7 @@ groups:
         annotations:
           summary: "Readers on {{ $labels.instance }} wait for {{ $value }} missing objects of the archive: its log says how to skip them"
       - alert: Mq9MaintenanceStalled
-        expr: max(mq9_meta_jobs_stalled) > 0
+        expr: max by (namespace) (mq9_meta_jobs_stalled) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -188,6 +190,23 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} routed tasks on {{ $labels.instance }} wait for an agent that is gone: start it again, or cancel them"
+      - alert: Mq9DeliveryPaused
+        expr: mq9_mailboxes_paused > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "delivery is paused in {{ $value }} mailboxes on {{ $labels.instance }}: see `mq9 agent ls` or the console, and resume them"
+      - alert: Mq9SchedulesKeepSkipping
+        expr: mq9_schedules_skipping > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} schedules on {{ $labels.instance }} keep skipping runs, because their last task stays open: see `mq9 schedule ls`"
+      - alert: Mq9GuardVerdictsLate
+        expr: increase(mq9_guard_late_verdicts_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "a guard answers {{ $labels.instance }} too late, so `guard-down` decides without its verdict: raise --guard-timeout-s"
       - alert: Mq9TasksFail
         expr: increase(mq9_tasks_failed_total[15m]) > 0
         labels: { severity: warning }
@@ -200,13 +219,13 @@ groups:
         annotations:
           summary: "messages wait in {{ $value }} mailboxes on {{ $labels.instance }} that nobody has ever read: see the console"
       - alert: Mq9LeadersUneven
-        expr: max(mq9_cluster_slots_led) > 8 + 1.5 * avg(mq9_cluster_slots_led)
+        expr: max by (namespace) (mq9_cluster_slots_led) > 8 + 1.5 * avg by (namespace) (mq9_cluster_slots_led)
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "one broker leads {{ $value }} slots, and the others few: see `mq9 cluster status`"
       - alert: Mq9PeerUnreachable
-        expr: max by (job, peer) (mq9_peer_connected) == 0
+        expr: max by (namespace, job, peer) (mq9_peer_connected) == 0
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -245,7 +264,7 @@ groups:
         annotations:
           summary: "clients of {{ $labels.instance }} send wrong credentials"
       - alert: Mq9SlowCommits
-        expr: histogram_quantile(0.99, sum by (instance, le) (rate(mq9_commit_sync_seconds_bucket[5m]))) > 0.25
+        expr: histogram_quantile(0.99, sum by (namespace, instance, le) (rate(mq9_commit_sync_seconds_bucket[5m]))) > 0.25
         for: 10m
         labels: { severity: warning }
         annotations:

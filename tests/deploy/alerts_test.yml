@@ -233,3 +233,52 @@ tests:
         exp_samples:
           - { labels: '{alertname="Mq9BackupTooOld", job="stopped"}', value: 1 }
           - { labels: '{alertname="Mq9BackupTooOld", job="never"}', value: 1 }
+  # One Prometheus scrapes two clusters, whose series differ only in their namespace.
+  - interval: 1m
+    input_series:
+      - { series: 'up{namespace="sick", job="messages"}', values: "1x3 0x90" }
+      - { series: 'up{namespace="healthy", job="messages"}', values: "1x93" }
+      - { series: 'mq9_build_info{namespace="sick", job="messages"}', values: "1x3 _x90" }
+      - { series: 'mq9_build_info{namespace="healthy", job="messages"}', values: "1x93" }
+      - { series: 'mq9_meta_slots{namespace="sick"}', values: "256x93" }
+      - { series: 'mq9_meta_slots{namespace="healthy"}', values: "256x93" }
+      - { series: 'mq9_cluster_slots_served{namespace="sick"}', values: "200x93" }
+      - { series: 'mq9_cluster_slots_served{namespace="healthy"}', values: "256x93" }
+      - { series: 'mq9_meta_slots_not_writable{namespace="sick"}', values: "5x93" }
+      - { series: 'mq9_meta_slots_not_writable{namespace="healthy"}', values: "0x93" }
+      - { series: 'mq9_meta_jobs_stalled{namespace="sick"}', values: "1x93" }
+      - { series: 'mq9_meta_jobs_stalled{namespace="healthy"}', values: "0x93" }
+      - { series: 'mq9_cluster_slots_led{namespace="sick", pod="0"}', values: "60x93" }
+      - { series: 'mq9_cluster_slots_led{namespace="healthy", pod="0"}', values: "128x93" }
+      - { series: 'mq9_cluster_slots_led{namespace="sick", pod="1"}', values: "4x93" }
+      - { series: 'mq9_cluster_slots_led{namespace="healthy", pod="1"}', values: "128x93" }
+      - { series: 'mq9_peer_connected{namespace="sick", peer="eu"}', values: "0x93" }
+      - { series: 'mq9_peer_connected{namespace="healthy", peer="eu"}', values: "1x93" }
+      - { series: 'mq9_commit_sync_seconds_bucket{namespace="sick", le="0.25"}', values: "0x93" }
+      - { series: 'mq9_commit_sync_seconds_bucket{namespace="healthy", le="0.25"}', values: "0+10000x93" }
+      - { series: 'mq9_commit_sync_seconds_bucket{namespace="sick", le="0.5"}', values: "0+10x93" }
+      - { series: 'mq9_commit_sync_seconds_bucket{namespace="healthy", le="0.5"}', values: "0+10000x93" }
+      - { series: 'mq9_commit_sync_seconds_bucket{namespace="sick", le="+Inf"}', values: "0+10x93" }
+      - { series: 'mq9_commit_sync_seconds_bucket{namespace="healthy", le="+Inf"}', values: "0+10000x93" }
+      - { series: 'mq9_mailboxes_paused{namespace="sick"}', values: "1x93" }
+      - { series: 'mq9_mailboxes_paused{namespace="healthy"}', values: "1x30 0x62" }
+      - { series: 'mq9_schedules_skipping{namespace="sick"}', values: "1x93" }
+      - { series: 'mq9_schedules_skipping{namespace="healthy"}', values: "0x60 1x10 0x22" }
+      - { series: 'mq9_guard_late_verdicts_total{namespace="sick"}', values: "0+1x93" }
+      - { series: 'mq9_guard_late_verdicts_total{namespace="healthy"}', values: "4x93" }
+      # A job of another program has the same name.
+      - { series: 'up{namespace="other", job="messages"}', values: "0x93" }
+    promql_expr_test:
+      - expr: 'count by (alertname, namespace) (ALERTS{alertstate="firing"})'
+        eval_time: 70m
+        exp_samples:
+          - { labels: '{alertname="Mq9Down", namespace="sick"}', value: 1 }
+          - { labels: '{alertname="Mq9SlotsNotServed", namespace="sick"}', value: 1 }
+          - { labels: '{alertname="Mq9SlotsUnavailable", namespace="sick"}', value: 1 }
+          - { labels: '{alertname="Mq9MaintenanceStalled", namespace="sick"}', value: 1 }
+          - { labels: '{alertname="Mq9LeadersUneven", namespace="sick"}', value: 1 }
+          - { labels: '{alertname="Mq9PeerUnreachable", namespace="sick"}', value: 1 }
+          - { labels: '{alertname="Mq9SlowCommits", namespace="sick"}', value: 1 }
+          - { labels: '{alertname="Mq9DeliveryPaused", namespace="sick"}', value: 1 }
+          - { labels: '{alertname="Mq9SchedulesKeepSkipping", namespace="sick"}', value: 1 }
+          - { labels: '{alertname="Mq9GuardVerdictsLate", namespace="sick"}', value: 1 }

@@ -129,3 +129,27 @@ def test_promtool_accepts_every_expression(tmp_path: Path) -> None:
 @needs_promtool
 def test_alerts_fire() -> None:
     _promtool("test", "rules", str(Path(__file__).with_name("alerts_test.yml")))
+
+
+# An aggregation, or a join of series, with the labels that it names.
+_GROUPING = re.compile(
+    r"\b(?:sum|min|max|avg|count|group|stddev|stdvar|topk|bottomk|quantile|count_values)\b"
+    r"(?!_)\s*(?:(by|without)\s*\(([^)]*)\))?|\b(on|ignoring)\s*\(([^)]*)\)"
+)
+_WITHOUT_LABELS = re.compile(r"\b(?:absent|absent_over_time|scalar|vector)\s*\(")
+
+
+def _keeps_namespace(expression: str) -> bool:
+    for match in _GROUPING.finditer(expression):
+        is_named = "namespace" in re.findall(r"\w+", match[2] or match[4] or "")
+        names_dropped_labels = (match[1] or match[3]) in ("without", "ignoring")
+        if is_named == names_dropped_labels:
+            return False
+    return not _WITHOUT_LABELS.search(expression)
+
+
+def test_each_alert_keeps_clusters_apart() -> None:
+    (group,) = yaml.safe_load(ALERTS.read_text())["groups"]
+    assert [rule["alert"] for rule in group["rules"] if not _keeps_namespace(rule["expr"])] == []
+    mixing = ("max(a)", "sum by (job) (a)", "sum without (namespace) (a)", "a unless on (job) b")
+    assert not any(map(_keeps_namespace, (*mixing, "absent(a)", "a > ignoring (namespace) b")))
