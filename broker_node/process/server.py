@@ -261,6 +261,7 @@ class Server:
                 await self.node.leave()
             raise
         self.broker.start()
+        COLLECTOR.watch_limit(available_bytes)
         self.broker.latency.start(loop, settings.slow_request_s, COLLECTOR.pauses)
         observers.notify(observers.on_opened, self)
         log.info(

@@ -41,6 +41,7 @@ class Process:
             lambda: self.cpu_s,
             lambda: Size(round(self.size * 1e6), self.private_bytes),
             lambda: self.slowdown,
+            lambda: self.private_bytes,
         )
 
     def on_collection(self, phase, info):
@@ -56,6 +57,7 @@ class Process:
         del ring
         self.clock.advance(after_s)
         self.collector.check()
+        self.collector.check_limit()
         return watched() is None
 
 
@@ -126,6 +128,20 @@ def test_burst_causes_no_full_collection(process):
     assert not process.frees_old_cycle()
     for process.size in (0.05, 1.0, 1.0) * 3:
         assert not process.frees_old_cycle(after_s=limits.GC_GROWTH_PERIOD_S / 3 + 1)
+
+
+def test_growth_near_the_memory_limit_causes_a_full_collection_at_once(process):
+    """The pause is far too long for any other reason, and the memory has not even doubled."""
+    process.size, process.slowdown = 5.0, 10.0
+    process.collector.watch_limit(lambda: 2e8)
+    freed_at = []
+    for percent in (60, 74, 76, 76, 78, 80, 80, 50, 76):
+        process.private_bytes = 2e6 * percent
+        if process.frees_old_cycle(after_s=1):
+            freed_at.append(percent)
+    assert freed_at == [76, 80, 76]
+    process.size *= 1.25  # Garbage fills the memory that the collection has freed.
+    assert process.frees_old_cycle(after_s=1)
 
 
 def test_few_large_objects_cause_a_full_collection(process):

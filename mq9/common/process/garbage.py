@@ -8,6 +8,7 @@ number of objects that it examines. So a server has two kinds:
 - A *full* collection also examines the frozen objects, to free those that have become garbage in a
   reference cycle. Python cannot divide it into steps. So it never runs merely because time has
   passed, but only if there is a sign of much garbage, and its pause is worth the memory.
+  Near the memory limit of the process, any pause is.
 
 docs/design/core.md#garbage-collection has the reasons, and the differences between Python versions.
 """
@@ -31,6 +32,13 @@ log = logging.getLogger("mq9.gc")
 
 _PROBE_CPU_S: Final = 0.02  # several time slices of the scheduler
 _PAUSES_MAX: Final = 1000  # that nobody has read; a meta node reads none
+# From this share of the memory limit on, growth causes a full collection at once. The rest is for
+# the kernel's buffers, and for child processes.
+_NEAR_LIMIT_SHARE: Final = 0.75
+# The next one needs this further share, so that live data causes few collections in all.
+_LIMIT_STEP_SHARE: Final = 0.03
+# Or it needs this growth of the heap, because new garbage first fills the memory that was freed.
+_LIMIT_STEP_GROWTH: Final = 1.2
 
 
 class Size(NamedTuple):
@@ -92,7 +100,12 @@ class Collector:
         cpu_s: Callable[[], float] = time.thread_time,
         size: Callable[[], Size] = measure_size,
         slowdown: Callable[[], float] = measure_slowdown,
+        private_bytes: Callable[[], float] = count_private_bytes,
     ) -> None:
+        self._private_bytes = private_bytes  # This is much cheaper than `size`.
+        self._read_limit_bytes: Callable[[], float] = lambda: math.inf
+        self._limit_bytes = math.inf
+        self._collected = Size(1, 1)  # after the last full collection
         self._now_s = now_s
         self._cpu_s = cpu_s
         self._size = size
@@ -117,6 +130,11 @@ class Collector:
         self._collect()
         self.pauses.clear()  # no client has waited
         self._base = None
+
+    def watch_limit(self, read_limit_bytes: Callable[[], float]) -> None:
+        """Let `check_limit` protect the memory limit that this function returns."""
+        self._read_limit_bytes = read_limit_bytes
+        self._limit_bytes = read_limit_bytes()
 
     def on_collection(self, phase: str, info: Mapping[str, int]) -> None:
         """The callback of `gc`. It runs on the thread that has caused the collection."""
@@ -146,6 +164,7 @@ class Collector:
 
     def check(self) -> None:
         """Run a full collection if its pause is permitted. Call it regularly."""
+        self._limit_bytes = self._read_limit_bytes()  # A container can be resized while it runs.
         size = self._size()
         growth = self._lasting_growth(size)
         permitted_s = permitted_pause_s(growth, has_known_garbage=self._has_known_garbage)
@@ -161,6 +180,25 @@ class Collector:
                 growth,
                 pause_s,
             )
+        gc.unfreeze()
+        self._collect()
+
+    def check_limit(self) -> None:
+        """Run a full collection if the memory grows near its limit. Call it often."""
+        used_bytes = self._private_bytes()
+        # Memory that has been returned can fill with garbage again.
+        base_bytes = min(self._collected.private_bytes, used_bytes)
+        self._collected = self._collected._replace(private_bytes=base_bytes)
+        if used_bytes < _NEAR_LIMIT_SHARE * self._limit_bytes:
+            return
+        has_more_bytes = used_bytes - base_bytes >= _LIMIT_STEP_SHARE * self._limit_bytes
+        has_more_blocks = self._size().blocks >= _LIMIT_STEP_GROWTH * self._collected.blocks
+        if not (has_more_bytes or has_more_blocks):
+            return
+        log.warning(
+            "the process uses %.0f %% of its memory limit: a full garbage collection stops all work",
+            100 * used_bytes / self._limit_bytes,
+        )
         gc.unfreeze()
         self._collect()
 
@@ -183,7 +221,8 @@ class Collector:
         blocks, used_s = self._size().blocks, self._cpu_s()
         gc.collect()
         self._cpu_s_per_block = (self._cpu_s() - used_s) / blocks
-        self._base, self._has_known_garbage = self._size(), False
+        self._base = self._collected = self._size()
+        self._has_known_garbage = False
         self._begin_period()
 
 

@@ -139,6 +139,7 @@ def _check_garbage() -> None:
 def _collect_young_garbage() -> None:
     asyncio.get_running_loop().call_later(limits.GC_YOUNG_INTERVAL_S, _collect_young_garbage)
     COLLECTOR.collect_young()
+    COLLECTOR.check_limit()
 
 
 def run(
