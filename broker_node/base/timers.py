@@ -115,7 +115,7 @@ class TimerHeap:
                 return
             timer = heapq.heappop(self._heap)[2]
             call, args = timer.call, timer.args
-            timer.call = None
+            timer.call, timer.args = None, ()  # An argument often refers to its timer.
             work += 1
             if call is not None:
                 try:

@@ -23,11 +23,14 @@ from typing import Final
 from broker_node.storage.interface import Table
 from broker_node.storage.lmdb_store import LmdbStore
 from tests.support.census import census
+from tests.support.cycles import take_cycles
 
 WRAPPER: Final = [sys.executable, "-m", "tests.support.counted"]
 DIRECTORY_VARIABLE: Final = "CENSUS_DIRECTORY"
 _CENSUS: Final = signal.SIGRTMIN
 _ROWS: Final = signal.SIGRTMIN + 1
+_CYCLES: Final = signal.SIGRTMIN + 2
+_SIGNALS: Final = {_CENSUS, _ROWS, _CYCLES}
 _LAST: Final = b"\xff" * 511
 
 
@@ -42,6 +45,11 @@ def count_rows(pid: int, directory: Path) -> dict[str, int]:
     return _request(pid, directory, _ROWS)
 
 
+def count_cycles(pid: int, directory: Path) -> dict[str, int]:
+    """The cycles that the process has dropped since the last call. From the first call on, its collections free none."""
+    return _request(pid, directory, _CYCLES)
+
+
 def _request(pid: int, directory: Path, number: int) -> dict[str, int]:
     pipe = directory / f"{pid}.pipe"
     if not pipe.exists():
@@ -54,11 +62,22 @@ def _request(pid: int, directory: Path, number: int) -> dict[str, int]:
 def _wait() -> None:
     pipe = Path(os.environ[DIRECTORY_VARIABLE]) / f"{os.getpid()}.pipe"
     while True:
-        is_census = signal.sigwait({_CENSUS, _ROWS}) == _CENSUS
+        number = signal.sigwait(_SIGNALS)
+        if number == _CYCLES:
+            pipe.write_text(json.dumps(_take_all_cycles()))
+            continue
+        is_census = number == _CENSUS
         counts = {**(census() if is_census else {}), **_rows()}
         if not is_census:
             gc.collect()
         pipe.write_text(json.dumps(counts))
+
+
+def _take_all_cycles() -> dict[str, int]:
+    gc.unfreeze()
+    cycles = take_cycles()
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    return cycles
 
 
 def _rows() -> dict[str, int]:
@@ -79,7 +98,7 @@ def main() -> None:
     """The arguments are the command of the server: `python -m MODULE ...`."""
     _, _python, _m, module, *arguments = sys.argv
     # the threads that begin later inherit this
-    signal.pthread_sigmask(signal.SIG_BLOCK, {_CENSUS, _ROWS})
+    signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     threading.Thread(target=_wait, daemon=True).start()
     sys.argv = [module, *arguments]
     runpy.run_module(module, run_name="__main__", alter_sys=True)

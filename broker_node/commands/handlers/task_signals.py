@@ -55,7 +55,7 @@ def handle(request: Request) -> None:
                 request.client.id,
                 _reply(request, mailbox, task, after),
                 request.fail,
-                watch.account,
+                request.account.name,
             )
 
     watch = TaskWatch(mailbox, task, after, request, on_news, has_news)

@@ -17,6 +17,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from broker_node.core import ignore_result
 from broker_node.features.federation.window import PART_BYTES_MIN, SendWindow
 from broker_node.features.federation.wire import Answer, Call, Number, read
 from mq9.common.config.limits import (
@@ -173,8 +174,9 @@ class FrameWriter:
     def keep_alive(self) -> None:
         self._write(_with_size(b""))
 
-    def clear(self) -> None:
-        """Drop the waiting frames."""
+    def close(self) -> None:
+        """Drop the waiting frames, and the callbacks, which form a cycle with the link."""
+        self._write = self._on_call_written = ignore_result
         self._urgent.clear()
         self._bulk.clear()
         self._by_data.clear()
@@ -190,6 +192,10 @@ class FrameReader:
         # The parts so far of each divided frame, by `is_answer` and its first id.
         self._incomplete: dict[tuple[bool, int], bytearray] = {}
         self._incomplete_bytes = 0
+
+    def close(self) -> None:
+        """Drop the callback, which forms a cycle with the link."""
+        self._on_answer_part = ignore_result
 
     def feed(self, chunk: bytes) -> Iterator[tuple[Call | Answer, int]]:
         """Yield each frame that the chunk completes, with its size. Raises INVALID_REQUEST."""

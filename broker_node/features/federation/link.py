@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
-from broker_node.core import holds
+from broker_node.core import holds, ignore_result
 from broker_node.features.federation.frames import (
     PROBE_ID,
     QUEUED_BYTES_MAX,
@@ -238,9 +238,11 @@ class FederationLink:
         if self.is_closed:
             return
         self.is_closed = True
-        self._output.clear()
+        self._output.close()
+        self._input.close()
         self._pipe.on_link_closed(reason)
-        self._on_closed(reason)
+        on_closed, self._on_closed = self._on_closed, ignore_result  # It refers to this link.
+        on_closed(reason)
         for call_id in list(self._waiting):
             failure = error("UNAVAILABLE", reason=f"the link to the peer has closed: {reason}")
             self._finish(call_id, failure)

@@ -53,26 +53,27 @@ class Claims:
         first.
         """
         places = [*task.record.opening.ancestors, (mailbox.address, task.id)]
-        usages: list[Usage] = []
+        claims = [Claim(address, task_id, task.id, model_calls) for address, task_id in places]
+        self._ask_next(mailbox, claims, [], done)
 
+    def _ask_next(
+        self, mailbox: Mailbox, claims: list[Claim], usages: list[Usage], done: OnUsage
+    ) -> None:
         def on_reply(failure: Mq9Error | None, body: bytes) -> None:
             if failure is None:
                 usages.append(msgspec.msgpack.decode(body, type=Usage))
-            if failure is not None or not places:
+            if failure is not None or not claims:
                 done(failure, usages)
             else:
-                ask_next()
+                self._ask_next(mailbox, claims, usages, done)
 
-        def ask_next() -> None:
-            address, task_id = places.pop(0)
-            body = msgspec.msgpack.encode(Claim(address, task_id, task.id, model_calls))
-            slot = self._transfers.other_slot(mailbox, address)
-            if slot is None:
-                self.on_request(body, on_reply)
-            else:
-                self._mailboxes.owner.request_slot(slot, CLAIM, body, on_reply)
-
-        ask_next()
+        claim = claims.pop(0)
+        body = msgspec.msgpack.encode(claim)
+        slot = self._transfers.other_slot(mailbox, claim.address)
+        if slot is None:
+            self.on_request(body, on_reply)
+        else:
+            self._mailboxes.owner.request_slot(slot, CLAIM, body, on_reply)
 
     def on_request(self, body: bytes, done: ReplyDone) -> None:
         """Reply to a claim at a task of this partition with the usage of its tree."""

@@ -15,6 +15,7 @@ import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import partial
 from itertools import repeat
 from json import dumps as standard_dumps
 from math import isfinite
@@ -181,16 +182,18 @@ def rounded(json: bytes) -> bytes:
 def dumps(value: object, *, ensure_ascii: bool) -> str:
     """Return JSON for people, as `json.dumps` does. That alone would round a `LongFloat`."""
     mark = secrets.token_hex(16)
-
-    def marked(part: object) -> object:
-        if isinstance(part, dict):
-            return dict(zip(part, map(marked, part.values()), strict=True))
-        if isinstance(part, list | tuple):
-            return list(map(marked, part))
-        return f"{mark}{part}{mark}" if isinstance(part, LongFloat) else part
-
-    text = standard_dumps(marked(value), ensure_ascii=ensure_ascii, default=str)
+    text = standard_dumps(_marked(mark, value), ensure_ascii=ensure_ascii, default=str)
     return text.replace(f'"{mark}', "").replace(f'{mark}"', "")
+
+
+def _marked(mark: str, part: object) -> object:
+    """Return a value in which each `LongFloat` is a string between two marks."""
+    marked = partial(_marked, mark)
+    if isinstance(part, dict):
+        return dict(zip(part, map(marked, part.values()), strict=True))
+    if isinstance(part, list | tuple):
+        return list(map(marked, part))
+    return f"{mark}{part}{mark}" if isinstance(part, LongFloat) else part
 
 
 def encode_ascii(value: object) -> str:

@@ -364,23 +364,31 @@ def on_list(request: Request, call: ParsedSubject) -> None:
     uncounted: list[tuple[Consumer, dict[str, Any]]] = []
 
     def list_and_reply() -> None:
-        _run(request, consumers, _list(consumers, offset, body, uncounted), reply_when_counted)
-
-    def reply_when_counted(failure: Mq9Error | None = None) -> None:
-        if failure is not None or consumers.stream.is_closed:
-            request.fail(failure or consumers.stream.closed_error())
-            return
-        while uncounted:
-            consumer, info = uncounted[-1]
-            if not (consumer.is_filled or consumer.is_closed):
-                consumer.when_filled(reply_when_counted)
-                return
-            uncounted.pop()
-            if not consumer.is_closed:
-                info.update(_info(consumer))
-        respond(request, body)
+        reply = partial(_reply_when_counted, request, consumers, body, uncounted)
+        _run(request, consumers, _list(consumers, offset, body, uncounted), reply)
 
     _when_current(request, consumers, list_and_reply)
+
+
+def _reply_when_counted(
+    request: Request,
+    consumers: Consumers,
+    body: dict[str, Any],
+    uncounted: list[tuple[Consumer, dict[str, Any]]],
+    failure: Mq9Error | None = None,
+) -> None:
+    if failure is not None or consumers.stream.is_closed:
+        request.fail(failure or consumers.stream.closed_error())
+        return
+    while uncounted:
+        consumer, info = uncounted[-1]
+        if not (consumer.is_filled or consumer.is_closed):
+            consumer.when_filled(partial(_reply_when_counted, request, consumers, body, uncounted))
+            return
+        uncounted.pop()
+        if not consumer.is_closed:
+            info.update(_info(consumer))
+    respond(request, body)
 
 
 def _list(

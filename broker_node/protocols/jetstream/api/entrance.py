@@ -65,19 +65,17 @@ class StreamEntrance:
 
         Otherwise the queue would reach its limit, at which all clients wait.
         """
-        slowed = self._broker.publisher.slowed
-        steps = self._republishing
+        if client_id not in self._broker.publisher.slowed:
+            self._check_backlog(client_id, account)
 
-        def check() -> None:
-            if steps.held_bytes.of(account) > _BACKLOG_BYTES:
-                slowed.setdefault(client_id, [])
-                steps.run_later(account, check)
-            else:
-                for resume in slowed.pop(client_id, ()):
-                    resume()
-
-        if client_id not in slowed:
-            check()
+    def _check_backlog(self, client_id: int, account: str) -> None:
+        slowed, steps = self._broker.publisher.slowed, self._republishing
+        if steps.held_bytes.of(account) > _BACKLOG_BYTES:
+            slowed.setdefault(client_id, [])
+            steps.run_later(account, partial(self._check_backlog, client_id, account))
+        else:
+            for resume in slowed.pop(client_id, ()):
+                resume()
 
     def _authorize(self, request: Request) -> None:
         if request.subject.startswith(JS_API_PREFIX):

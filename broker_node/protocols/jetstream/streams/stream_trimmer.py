@@ -70,22 +70,23 @@ class Trimmer:
 
     def run(self, job: Job, done: Done) -> None:
         """Run a job, and call `done` when its last step is durable."""
+        self._step(job, done, None)
 
-        def step(failure: Mq9Error | None) -> None:
-            if failure is not None or self._stream.is_closed:
-                job.close()
-                done(failure or self._stream.closed_error())
-                return
-            try:
-                next(job)
-            except StopIteration:
-                self._writer.commit(done)
-            except Mq9Error as raised:
-                self._writer.commit(lambda _, problem: done(problem), raised)
-            else:
-                self._writer.commit(lambda problem: self._in_step(partial(step, problem)))
-
-        step(None)
+    def _step(self, job: Job, done: Done, failure: Mq9Error | None) -> None:
+        if failure is not None or self._stream.is_closed:
+            job.close()
+            done(failure or self._stream.closed_error())
+            return
+        try:
+            next(job)
+        except StopIteration:
+            self._writer.commit(done)
+        except Mq9Error as raised:
+            self._writer.commit(lambda _, problem: done(problem), raised)
+        else:
+            self._writer.commit(
+                lambda problem: self._in_step(partial(self._step, job, done, problem))
+            )
 
     def _in_step(self, call: Callable[[], None]) -> None:
         self._stream.host.steps.run(self._stream.account, call)
