@@ -38,6 +38,7 @@ _KEY_BYTES: Final = 16
 _ERROR_CHARS_MAX: Final = 200
 _STATUS_KEEP_S: Final = 600  # Without further questions, nothing would end an alarm.
 _CONTENT_FAILURE_KEEP_S: Final = 60
+_LATE_LOG_INTERVAL_S: Final = 60  # A guard that is too slow is so for each message.
 _ERRORS: Final = {
     Outcome.OFFLINE: "the agent is offline",
     Outcome.SLOW: "no progress within the timeout",
@@ -122,6 +123,7 @@ class _OpenQuestion:
     key: bytes
     question: Question
     waiting: list[OnAnswer]
+    asked_s: float
     expires_s: float  # first in the queue, and then as a task
     runner: Runner | None = None  # None while it is queued
     assignment: Assignment | None = None
@@ -169,6 +171,8 @@ class Referee:
     def __init__(self, role: Role, link: RefereeLink, clock: Clock, hooks: LoopHooks) -> None:
         self.role = role
         self.mailbox = ""  # of the latest incumbent
+        self.late_verdicts = 0  # Those of a guard that came after it had counted as down.
+        self._next_late_log_s = 0.0
         self._status: ModelStatus | None = None
         self._status_s = 0.0
         self._link = link
@@ -262,8 +266,9 @@ class Referee:
     # --- Tasks ------------------------------------------------------------------------------------
 
     def _add(self, key: bytes, question: Question, waiting: list[OnAnswer]) -> _OpenQuestion:
-        expires_s = self._clock.monotonic_s() + JUDGE_TASK_TTL_S
-        added = self._open[key] = _OpenQuestion(key, question, waiting, expires_s)
+        now_s = self._clock.monotonic_s()
+        added = _OpenQuestion(key, question, waiting, now_s, now_s + JUDGE_TASK_TTL_S)
+        self._open[key] = added
         self._places.add(question.user)
         self._set_deadline(added)
         return added
@@ -305,6 +310,8 @@ class Referee:
             self._set_status(ModelState.UP)
             self._progress_ms = self._clock.wall_ms()
             self._cache(asked.key, result, JUDGE_VERDICT_KEEP_S)
+            if self.role.is_guard and asked.is_overdue:
+                self._on_late_verdict(asked)
         elif self._clock.monotonic_s() >= asked.expires_s:
             return  # The task has expired. The next deadline shows whether the referee is busy.
         elif asked.report is None and result.refusal is None:
@@ -379,6 +386,21 @@ class Referee:
             error = self._status.last_error
         self._status_s = self._clock.monotonic_s()
         self._status = ModelStatus(state, " ".join(error[:_ERROR_CHARS_MAX].split()))
+
+    def _on_late_verdict(self, asked: _OpenQuestion) -> None:
+        self.late_verdicts += 1
+        now_s = self._clock.monotonic_s()
+        if now_s < self._next_late_log_s:
+            return
+        self._next_late_log_s = now_s + _LATE_LOG_INTERVAL_S
+        log.warning(
+            "a verdict of %s came too late, after %.1f s, so `guard-down` has decided instead "
+            "(%d so far): raise --guard-timeout-s, which is %g",
+            self.role,
+            now_s - asked.asked_s,
+            self.late_verdicts,
+            self.role.timeout_s,
+        )
 
     def _on_miss(self) -> None:
         self._misses += 1

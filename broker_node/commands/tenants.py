@@ -63,7 +63,9 @@ _SHOWN: Final = frozenset((
     "addresses", "agents", "mailboxes", "tasks", "nodes", "parent", "questions", "parts", "routing",
     "candidates",
 ))  # fmt: skip
-_SHOWN_OF_AGENT: Final = frozenset(("name", "mailbox", "mailbox_uri", "agent_id", "report"))
+_SHOWN_OF_AGENT: Final = frozenset(
+    ("name", "mailbox", "mailbox_uri", "agent_id", "report", "successor")
+)
 
 _objects: Final = msgspec.json.Decoder(Fields)
 _lists: Final = msgspec.json.Decoder(list[Raw])

@@ -92,6 +92,8 @@ class Extension:
     commands: ClassVar[Mapping[tuple[bytes, bytes], Command]] = {}
     # The help texts of the metrics in `Counters.of_extensions`, by name.
     counters: ClassVar[Mapping[str, str]] = {}
+    # The help texts of the metrics whose values `measure` returns, by name.
+    gauges: ClassVar[Mapping[str, str]] = {}
     api: Api | None = None
     rewriter: Rewriter | None = None
 
@@ -117,6 +119,10 @@ class Extension:
 
     def on_client_closed(self, client: Client) -> None:
         """A connection has closed."""
+
+    def measure(self, gauge: str) -> float:
+        """Return the present value of one of `gauges`."""
+        raise KeyError(gauge)
 
     def waiting_bytes(self) -> int:
         """Return how many bytes of input wait in this extension.

@@ -51,6 +51,10 @@ class IndexHints(msgspec.Struct, gc=False):
     checks_planned_until_ms: int = 0  # see rerouting.py
     next_evacuation_ms: int = 0  # see rerouting.py
     resumed_ms: int = 0  # when MAILBOX.RESUME has ended a pause; see rerouting.py
+    # See replaced_agents.py. The definition names no agent that has registered an existing mailbox.
+    excluded_agent: str = ""
+    successor: str = ""
+    successor_due_s: float = 0.0
 
 
 class DelayTimer(msgspec.Struct):

@@ -53,7 +53,8 @@ _ADDED: Final = frozenset(
     )
 )
 _TRUST: Final = ("verified", "signer", "restricted_fields")
-_METADATA: Final = ("mailbox", "status", "state", *_TRUST)
+_STANDING: Final = ("exclusion", "successor", "delivery_pause", "pause_unknown")
+_METADATA: Final = ("mailbox", "status", "state", *_STANDING, *_TRUST)
 
 Answer = Callable[[web.Request], Awaitable[dict[str, Any]]]
 
@@ -80,7 +81,7 @@ async def _discover(
             peer_of(request),
             credentials_of(request),
             b"$mq9.AI.AGENT.DISCOVER",
-            fields,
+            {**fields, "pauses": True},
         )
 
 
@@ -252,9 +253,8 @@ def _skill_names(source: dict[str, Any]) -> list[str]:
 
 
 def _registered_body(agent: dict[str, Any]) -> dict[str, Any]:
-    return {
-        name: value for name, value in agent.items() if name not in _ADDED and name not in _TRUST
-    }
+    of_broker = _ADDED.union(_TRUST, _STANDING)
+    return {name: value for name, value in agent.items() if name not in of_broker}
 
 
 def _passes(entry: dict[str, Any], filters: Mapping[str, Any]) -> bool:

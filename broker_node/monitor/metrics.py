@@ -224,6 +224,8 @@ class BrokerCollector(Collector):
         for extension in self._server.broker.extensions:
             for name, doc in extension.counters.items():
                 yield CounterMetricFamily(f"mq9_{name}", doc, counters.of_extensions[name])
+            for name, doc in extension.gauges.items():
+                yield GaugeMetricFamily(f"mq9_{name}", doc, extension.measure(name))
 
     def _findings(self) -> Metric:
         """Return the counter of policy findings. The access document limits the number of kinds."""
@@ -252,6 +254,11 @@ class BrokerCollector(Collector):
                 errors.add_metric((*service, each["last_error"]), 1)
         yield states
         yield errors
+        yield CounterMetricFamily(
+            "mq9_guard_late_verdicts",
+            "Verdicts that came after --guard-timeout-s, when `guard-down` had decided already.",
+            sum(each.late_verdicts for each in self._server.broker.access.guards.referees),
+        )
 
     def _backlog(self) -> Iterator[Metric]:
         """Yield the metrics that show whether anything is stuck.
@@ -296,6 +303,11 @@ class BrokerCollector(Collector):
             "mq9_mailboxes_unread",
             "Mailboxes without a group in which a message waits for more than an hour.",
             len(backlog.unread),
+        )
+        yield GaugeMetricFamily(
+            "mq9_mailboxes_paused",
+            "Mailboxes, also those of agents, whose delivery is paused.",
+            backlog.paused_mailboxes,
         )
         yield GaugeMetricFamily(
             "mq9_mailboxes_almost_full",

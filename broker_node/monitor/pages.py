@@ -552,6 +552,7 @@ def backlogz(server: Server, held: Mapping[int, int]) -> Page:
         "uptime_s": round(server.uptime_s(), 1),
         "ready": backlog.ready,
         "leased": backlog.leased,
+        "paused_mailboxes": backlog.paused_mailboxes,
         "oldest_age_s": max(0, now_ms - backlog.oldest_ms) / 1000 if backlog.oldest_ms else 0.0,
         "groups": groups,
         "dead_letters": listed(

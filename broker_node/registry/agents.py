@@ -107,6 +107,7 @@ class Agent:
     roster_bytes: int = 0
     pulse: Pulse | None = None  # if it sends heartbeats
     exclusion: str = ""  # the kind of its `Exclusion`, if it has one
+    successor: str = ""  # the agent that this exclusion names
     unavailable_since_ms: int = 0  # when it began to report a status of UNAVAILABLE
     writes: int = 0  # calls of `AgentChange.write` that are not durable
     restricted_checksum: int = 0  # of its restricted fields
@@ -282,7 +283,7 @@ class Agent:
         """Return a number that changes with what watchers see, but not with heartbeats."""
         card = self.checksum, self.restricted_checksum, self.mailbox, self.signing_keys
         is_offline = self.is_stopped, now_ms >= self.offline_ms
-        report = self.report_checksum, self.status, self.state, self.exclusion
+        report = self.report_checksum, self.status, self.state, self.exclusion, self.successor
         return hash((card, is_offline, report, self.instance_count))
 
     def is_available(self, now_ms: int) -> bool:

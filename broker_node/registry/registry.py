@@ -404,7 +404,7 @@ class Registry:
             # `_set_deadlines`, which saves a dozen calls for each.
             since_ms = max(agent.last_seen_ms, now_ms)
             agent.expect_heartbeat(self._settings.agent_heartbeat_s, since_ms)
-            agent.exclusion = self.exclusions.kind_of(agent.key)
+            self._copy_exclusion(agent)
             return
         self.liveness.resume(agent, now_ms)
         resumed_ms = now_ms if agent.pulse is None else agent.pulse.resumed_ms
@@ -1381,8 +1381,12 @@ class Registry:
         if agent.roster is not None:
             agent.run_until(self.instances.runs_until_ms(agent, agent.roster, now_ms))
         agent.expect_reconnect()
-        agent.exclusion = self.exclusions.kind_of(agent.key)
+        self._copy_exclusion(agent)
         self.liveness.plan(agent, now_ms)
+
+    def _copy_exclusion(self, agent: Agent) -> None:
+        agent.exclusion = self.exclusions.kind_of(agent.key)
+        agent.successor = self.exclusions.successor_of(agent.key)
 
     def _on_unregistered(
         self, failure: Mq9Error | None, agent: Agent, card: Agent | None, done: Done

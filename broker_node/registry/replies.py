@@ -140,6 +140,8 @@ def _common(view: AgentView, now_ms: int) -> dict[str, Any]:
         item["match"] = view.match
     if agent.exclusion:
         item["exclusion"] = agent.exclusion
+        if agent.successor and view.visibility.includes(agent.successor, registration.mailbox):
+            item["successor"] = agent.successor
     if agent.is_imported:
         item["imported"] = True
     if agent.instance_count > 1:

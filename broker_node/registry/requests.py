@@ -136,6 +136,7 @@ class DiscoverRequest(msgspec.Struct):
     verified: bool | None = None
     # for a client that keeps cards, and must tell a hidden name from an absent agent
     check_grant: bool | None = None
+    pauses: bool | None = None  # The broker of the client adds them: see paused_agents.py.
 
 
 @dataclass(frozen=True, slots=True)
@@ -299,6 +300,11 @@ def _decode_object(payload: bytes) -> dict[str, Any]:
 
 def _stripped(text: str | None) -> str:
     return (text or "").strip()
+
+
+def asks_for_pauses(payload: bytes) -> bool:
+    """Return whether a DISCOVER has the option `pauses`. Raises INVALID_REQUEST."""
+    return bool(decode(_discover, payload).pauses)
 
 
 def parse_discover(payload: bytes, visibility: Visibility = PUBLIC) -> DiscoverParams:

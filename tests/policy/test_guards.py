@@ -217,6 +217,27 @@ def test_full_quarantine_refuses_a_task() -> None:
         assert len(desk.boss.command("TASK.LIST.box", {})["tasks"]) == 1
 
 
+def test_late_verdicts_are_counted_and_logged_once(
+    site: TargetMailbox, guard: ScriptedGuard, caplog: pytest.LogCaptureFixture
+) -> None:
+    def count_late() -> int:
+        site.brokers[0].loop.run()
+        referees = [each for host in site.brokers for each in host.broker.access.guards.referees]
+        return sum(each.late_verdicts for each in referees)
+
+    site.grant(SEND, f"{LINE} guard-down=tag")
+    assert site.eve.send("target", b"please reject")["code"] == "POLICY_VIOLATION"
+    site.brokers[0].advance(1)
+    guard.is_paused = True
+    begin(site, "one", "two")
+    site.brokers[0].advance(TIMEOUT_S + 1)
+    assert count_late() == 0
+    for held in list(guard.held):
+        guard.answer(held)
+    assert count_late() == 2
+    assert caplog.text.count("raise --guard-timeout-s") == 1
+
+
 def test_late_verdict_restores_a_guard(site: TargetMailbox, guard: ScriptedGuard) -> None:
     site.grant(SEND, f"{LINE} guard-down=tag")
     guard.is_paused = True

@@ -23,12 +23,13 @@ async def read_loads(
 ) -> dict[str, Load]:
     """Return the load of each mailbox. If its leader does not reply, the load has a `refusal`."""
     starts = [
-        partial(_read_load, broker, LoadQuery(each.encode(), idempotency_id)) for each in mailboxes
+        partial(read_load, broker, LoadQuery(each.encode(), idempotency_id)) for each in mailboxes
     ]
     return dict(zip(mailboxes, await gather(starts), strict=True))
 
 
-def _read_load(broker: Broker, query: LoadQuery, done: Callable[[Load], None]) -> None:
+def read_load(broker: Broker, query: LoadQuery, done: Callable[[Load], None]) -> None:
+    """Pass the load of one mailbox to `done`. Raises an Mq9Error if its partition is corrupt."""
     slot, partition = broker.find_partition(query.address)
     if partition is None:
         body = msgspec.msgpack.encode(query)

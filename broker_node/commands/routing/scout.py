@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 
 from broker_node.base.coroutines import wait
 from broker_node.base.subjects import COMMAND_PREFIX
@@ -18,7 +19,7 @@ from broker_node.registry.fit.query import Fit, FitQuery
 from mq9.common.config import editions
 from mq9.common.config.features import REROUTING
 from mq9.common.config.limits import ROUTING_COMPARED_MAX
-from mq9.errors import Forbidden
+from mq9.errors import Forbidden, Mq9Error
 from mq9.protocol.options import NO_OPTIONS
 
 
@@ -38,6 +39,17 @@ class RegistryScout:
         if mailbox != question.mailbox:
             return AgentPresence(is_registered=False, successor=uses.successor)
         return AgentPresence(absent_ms=absent_ms, successor=uses.successor)
+
+    def find_successor(self, agent: str, done: Callable[[str | Mq9Error], None]) -> None:
+        """Pass the name of the agent that has replaced this one to `done`, or "" if none has."""
+
+        def on_uses(uses: Uses | Mq9Error) -> None:
+            done(uses if isinstance(uses, Mq9Error) else uses.successor)
+
+        try:
+            self._broker.cluster.look_up(agent, on_uses)
+        except Mq9Error as failure:
+            done(failure)
 
     async def survey(self, question: RerouteQuery, presence: AgentPresence) -> Survey:
         """Return the agents that fit now, with their loads and that of the task's own mailbox."""

@@ -70,6 +70,9 @@ class ScheduleExtension(Extension):
         "schedule_runs": "Scheduled runs that sent their message.",
         "schedule_skips": "Times that a schedule left out one or more runs.",
     }
+    gauges: ClassVar = {
+        "schedules_skipping": "Schedules that have skipped three runs or more for one open task."
+    }
 
     def __init__(self, broker: Broker) -> None:
         super().__init__(broker)
@@ -81,6 +84,10 @@ class ScheduleExtension(Extension):
         )
         partition.reclaimer.before_deletion[Table.SCHEDULE] = schedules.store.stage_removal
         return schedules
+
+    def measure(self, gauge: str) -> float:  # there is only one
+        partitions = self.broker.cluster.partitions()
+        return sum(each.parts[Schedules].count_skipping() for each in partitions)
 
     @classmethod
     def key_rules(cls, change: SlotChange) -> KeyRules:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -57,7 +58,7 @@ from broker_node.features.schedules.store import (
     unpack_entry,
 )
 from mq9.access.principal import NO_ACTOR, Actor, Author
-from mq9.common.base.clock import shown_ms
+from mq9.common.base.clock import shown_ms, stored_ms
 from mq9.common.base.shares import share_of_one
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.features import SCHEDULE_OVERLAP
@@ -89,6 +90,8 @@ _LISTED: Final = 10
 # The owner ids of the scans begin here. Neither connections nor the reclaimer have these ids.
 _FIRST_OWNER: Final = -(1 << 20)
 _DAY_MS: Final = 86_400_000
+_SKIPS_ALARMING: Final = 3  # Fewer skips in a row only show that one run was slow.
+_SKIPPING_MAX: Final = 100  # A partition remembers so many such schedules, and a scrape reads them.
 
 RUNS: Final = Activity("schedule")
 # SCHEDULE.SET has decided about the options.
@@ -135,6 +138,8 @@ class Schedules(PartitionPart):
         self._timer_s = 0.0  # when it fires
         self._is_running = False  # A round has begun, and is not durable yet.
         self._is_closed = False
+        # For each schedule that keeps skipping, by address and name: the task that blocks it.
+        self._skipping: dict[tuple[bytes, bytes], str] = {}
         self._last_failure = ""  # The log gets the same text only once in a row.
         # the latest real time since the last search for wrong times
         self._checked_ms = self._clock.real_ms()
@@ -165,6 +170,21 @@ class Schedules(PartitionPart):
         self._mailboxes.scans.drop(self._correction_owner)
         self._own_timers.close()
         self.store.close()
+
+    def count_skipping(self) -> int:
+        """Return how many schedules keep skipping their runs, because one task stays open."""
+        for key, task in list(self._skipping.items()):
+            with suppress(Mq9Error):  # The next run reports a corrupt row.
+                if not self._is_blocked_by(task, *key):
+                    del self._skipping[key]
+        return len(self._skipping)
+
+    def _is_blocked_by(self, task: str, address: bytes, name: bytes) -> bool:
+        mailbox = self._mailboxes.lookup(address)
+        schedule = None if mailbox is None else self.store.find(mailbox, name)
+        if mailbox is None or schedule is None or schedule.is_paused:
+            return False
+        return schedule.last_task == task and self._would_overlap(mailbox, schedule)
 
     # --- Requests ---------------------------------------------------------------------------------
 
@@ -546,6 +566,7 @@ class Schedules(PartitionPart):
         if not is_skipped and self._would_overlap(mailbox, schedule):
             is_skipped = True
             schedule = replace(schedule, skipped=schedule.skipped + 1, problem="")
+            self._note_overlap(mailbox, name, schedule, due_ms)
         has_left_out_times = is_skipped or due_ms != schedule.next_ms
         self._mailboxes.counters.of_extensions["schedule_skips"] += has_left_out_times
 
@@ -564,6 +585,20 @@ class Schedules(PartitionPart):
         late_runs = schedule.late_runs + 1 if 0 < next_ms <= now_ms else 0
         advanced = replace(schedule, next_ms=next_ms, retry_ms=0, late_runs=late_runs)
         return _Outcome(advanced, size_bytes)
+
+    def _note_overlap(self, mailbox: Mailbox, name: bytes, schedule: Schedule, due_ms: int) -> None:
+        """Remember a schedule that skips `due_ms`, if it has skipped enough times before it.
+
+        The stored time of its last run shows this, so a new leader knows it at the next skip.
+        """
+        times = schedule.times
+        time_ms = schedule.last_ms if times.is_real else stored_ms(self._clock, schedule.last_ms)
+        for _ in range(_SKIPS_ALARMING):
+            time_ms = times.after(time_ms, due_ms)
+        key = mailbox.address, name
+        has_place = key in self._skipping or len(self._skipping) < _SKIPPING_MAX
+        if 0 < time_ms <= due_ms and has_place:
+            self._skipping[key] = schedule.last_task
 
     def _would_overlap(self, mailbox: Mailbox, schedule: Schedule) -> bool:
         """Return whether the schedule skips overlapping runs, and its latest task is open."""

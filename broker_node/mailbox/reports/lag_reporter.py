@@ -37,6 +37,7 @@ from broker_node.mailbox.reports.deadlocks import BlockedMailbox
 from broker_node.mailbox.reports.fullness import ALERT_PERCENT, FullnessReporter, QuotaNeed
 from broker_node.mailbox.reports.kept_errors import KEPT_ERROR, check_deferred
 from broker_node.mailbox.reports.letter_counts import LetterCounts
+from broker_node.mailbox.reports.paused_mailboxes import PausedMailboxes
 from broker_node.mailbox.reports.stuck import Sample, examine
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP, UnreadMailboxes
 from broker_node.mailbox.reports.waiting import AGENT_GONE
@@ -89,6 +90,7 @@ _SUMS: Final = (
     "paused",
     "agent_gone",
     "kept_error",
+    "paused_mailboxes",
     *ACTIVITY,
 )
 _BY_MAILBOX: Final = (
@@ -146,6 +148,7 @@ class Backlog(msgspec.Struct):
     paused: int = 0  # Tasks whose replay does not match their journal.
     agent_gone: int = 0  # An estimate of the routed tasks that wait for an agent that is gone.
     kept_error: int = 0  # Tasks that keep deferring with an error that never runs again.
+    paused_mailboxes: int = 0  # Mailboxes whose delivery is paused.
 
     # All dicts with int keys are by mailbox id.
     asking: dict[int, int] = {}  # Tasks that wait for an answer.
@@ -255,6 +258,7 @@ class LagReporter:
         self._watchlist = Watchlist(store)
         self._letters = LetterCounts(store, self._definition)
         self._unread = UnreadMailboxes(store, clock, self._has_archive)
+        self._paused = PausedMailboxes(store, clock)
         self._fullness = FullnessReporter(partitions, clock)
         self._served: Collection[int] = ()  # The slots that this broker serves.
         self._new_corruption: list[tuple[int, StorageError]] = []
@@ -353,6 +357,7 @@ class LagReporter:
         yield from self._find_stuck()
         yield from self._count_kept_errors()
         yield from self._count_leased()
+        self._sums.paused_mailboxes = self._paused.count()
         self._sums.unread = self._unread.found
         self._sums.almost_full, self._sums.quotas = self._fullness.mailboxes, self._fullness.quotas
         yield from self._find_public()
@@ -365,6 +370,7 @@ class LagReporter:
         self._select()
         self._lags, self._sums = [], Backlog()
         self._submitted, self._asking, self._lagging = {}, {}, set()
+        yield from self._paused.read(self._served)
         yield from self._watchlist.read(Table.GROUP, self._visit_group)
         yield from self._watchlist.read(Table.TASK_ORDER, self._count_task)
         yield from self._letters.count(self._sums.dead_letters, MAILBOXES_MAX)
@@ -377,6 +383,7 @@ class LagReporter:
         watchlist.add_changed(changed)
         self._unread.watchlist.add_changed(changed)
         self._letters.on_changes(changed)
+        self._paused.on_changes(changed)
         changed.clear()
         period = self._clock.monotonic_s() // REREAD_S
         if period != self._period:

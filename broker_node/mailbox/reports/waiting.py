@@ -11,6 +11,7 @@ requests. `WaitExplainer.of` returns the first reason that applies, in this orde
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import UTC, datetime
 from itertools import islice
 from typing import Any, Final, NamedTuple, Protocol
@@ -133,8 +134,19 @@ class WaitExplainer:
     It caches the state of the groups, so it is valid only within one turn of the event loop.
     """
 
-    def __init__(self, partition: Partition, mailbox: Mailbox, *, is_receiver: bool) -> None:
-        """`is_receiver` says that the reader may list all tasks of the mailbox."""
+    def __init__(
+        self,
+        partition: Partition,
+        mailbox: Mailbox,
+        *,
+        is_receiver: bool,
+        may_find: Callable[[str], bool] = lambda _: False,
+    ) -> None:
+        """`is_receiver` says that the reader may list all tasks of the mailbox.
+
+        Another reader learns the name of a successor only if `may_find` permits that agent.
+        """
+        self._may_find = may_find
         self._partition, self._mailbox, self._is_receiver = partition, mailbox, is_receiver
         self._clock = partition.mailboxes.clock
         self._workers: dict[Group, _Workers] = {}
@@ -378,6 +390,20 @@ class WaitExplainer:
         return self._workers[group]
 
     def _no_worker(self, record: TaskRecord) -> Reason:
+        """Return why no worker comes, and name the successor of a replaced agent."""
+        reason = self._for_absence(record)
+        successor = self._partition.tasks.rerouting.replaced_agents.successor_for(self._mailbox)
+        if not successor:
+            return reason
+        name = "another agent"
+        if self._is_receiver or self._may_find(successor):
+            name = reason["successor"] = self._partition.mailboxes.access.shown_address(successor)
+        reason["text"] += f"; its agent was replaced by {name}"
+        if record.opening.choice is None:
+            reason["text"] += ", which takes over only routed tasks: cancel it, and submit it there"
+        return reason
+
+    def _for_absence(self, record: TaskRecord) -> Reason:
         if (reason := _for_gone_agent(record)) is not None:
             return reason
         obstacle = self._partition.obstacle_of(self._mailbox)

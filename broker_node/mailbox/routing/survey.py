@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 import msgspec
 
-from broker_node.mailbox.model import RouteRequest
+from broker_node.mailbox.model import DeliveryPause, RouteRequest
 from broker_node.registry.fit.query import Fit
 from mq9.access.principal import Author
+from mq9.errors import Mq9Error
 
 
 class Load(msgspec.Struct, array_like=True, frozen=True):
@@ -26,6 +28,7 @@ class Load(msgspec.Struct, array_like=True, frozen=True):
     awaits_webhook: bool = False  # No worker reads the mailbox now, but its webhook starts one.
     is_watched: bool = False  # A client reads the mailbox without a group.
     is_paused: bool = False  # The mailbox accepts work, but delivers none.
+    pause: DeliveryPause | None = None  # Only for `LoadQuery.is_for_pause`.
 
 
 class RerouteQuery(NamedTuple):
@@ -66,6 +69,9 @@ class Scout(Protocol):
     """
 
     async def presence(self, question: RerouteQuery) -> AgentPresence: ...
+
+    def find_successor(self, agent: str, done: Callable[[str | Mq9Error], None]) -> None:
+        """Pass the name of the agent that has replaced this one to `done`, or "" if none has."""
 
     async def survey(self, question: RerouteQuery, presence: AgentPresence) -> Survey: ...
 

@@ -30,6 +30,7 @@ from broker_node.base.holdings import holds
 from broker_node.mailbox.model import Mailbox, RouteRequest, RoutingChoice, TaskOpening
 from broker_node.mailbox.reading.delivery import DELAYED
 from broker_node.mailbox.routing import next_agent
+from broker_node.mailbox.routing.replaced_agents import ReplacedAgents
 from broker_node.mailbox.routing.survey import AgentPresence, RerouteQuery, Scout, Survey
 from broker_node.mailbox.tasks.backlog import next_turn, routed_backlog
 from broker_node.mailbox.tasks.moves import RETRY_MS, Destination, Moves, TaskSighting
@@ -76,6 +77,7 @@ class Rerouting:
         self._store = store
         self._moves = moves
         self._scout = scout
+        self.replaced_agents = ReplacedAgents(scout, self._clock)
         self._opened_ms = self._clock.wall_ms()
         self._due: dict[
             RerouteQuery, dict[bytes, TaskSighting]
@@ -123,6 +125,7 @@ class Rerouting:
         """Reply to EVACUATE: an agent has been excluded."""
         address, agent = msgspec.msgpack.decode(body, type=tuple[bytes, str])
         if (mailbox := self._mailboxes.lookup(address)) is not None:
+            self.replaced_agents.on_excluded(mailbox, agent)
             self._begin_evacuation(mailbox, agent)
         done(None, b"")
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import click
 
+from mq9.cli.agents.agent_status import status_text
 from mq9.cli.common import delivery_pause, output
 from mq9.cli.common.arguments import duration
 from mq9.cli.common.capability import (
@@ -260,6 +261,7 @@ async def discover(
             clusters=clusters,
             owner=owner,
             verified=verified,
+            pauses=True,
         )
     _print_agents(session, agents)
 
@@ -411,7 +413,13 @@ async def ls(
     status = "any,stopped" if all_ else status
     async with session.client() as client:
         agents = await client.agent_discover(
-            tags=tag, status=status, owner=owner, verified=verified, limit=limit, page=page
+            tags=tag,
+            status=status,
+            owner=owner,
+            verified=verified,
+            limit=limit,
+            page=page,
+            pauses=True,
         )
         _print_agents(session, agents)
 
@@ -433,7 +441,7 @@ async def watch(
     """Print all agents, also offline ones, and then their changes."""
 
     def columns(agent: dict[str, Any]) -> tuple[str, ...]:
-        return agent["name"], agent.get("exclusion") or agent["status"], _summary(agent)
+        return agent["name"], status_text(agent), _summary(agent)
 
     async with session.client() as client:
         await print_updates(client.agent_watch(prefix=prefix), columns, count, as_json=session.json)
@@ -458,8 +466,7 @@ def _print_agents(session: Session, agents: Agents) -> None:
 
 
 def _agent_row(agent: dict[str, Any], *, with_signer: bool) -> list[str]:
-    status = agent.get("exclusion") or agent.get("status") or "-"
-    row = [agent.get("name", ""), agent.get("mailbox", ""), status, _score(agent)]
+    row = [agent.get("name", ""), agent.get("mailbox", ""), status_text(agent), _score(agent)]
     if with_signer:
         row.append(agent.get("signer") or "-")
     row.append(_summary(agent))

@@ -5,7 +5,9 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from mq9.cli.agents.agent_status import status_text
 from mq9.cli.common import output
+from mq9.cli.common.delivery_pause import pause_text
 from mq9.errors import Forbidden, NotFound, error
 from mq9.protocol.agent_names import clean_name
 
@@ -32,7 +34,7 @@ async def show(session: Session, name: str) -> None:
 async def _find(client: Client, name: str) -> dict[str, Any]:
     """Return the entry of an agent. DISCOVER lists revoked agents only if it is asked for them."""
     for state in (None, "revoked"):
-        fields = {"name": name, "status": ["any", "stopped"], "state": state}
+        fields = {"name": name, "status": ["any", "stopped"], "state": state, "pauses": True}
         reply = await client.command("AGENT.DISCOVER", fields=fields)
         agents: list[dict[str, Any]] = reply["agents"]
         for agent in agents:
@@ -50,10 +52,12 @@ def _fields(agent: dict[str, Any], mailbox: MailboxInfo | None) -> dict[str, Any
     card = {**agent, **agent["agent_card"]} if isinstance(agent.get("agent_card"), dict) else agent
     source = agent.get("source_url") or "a file"
     report = agent.get("report") or {}
+    pause = agent.get("delivery_pause")
     return {
         "name": agent["name"],
         "description": " ".join(agent["description"].split()),
-        "status": agent.get("exclusion") or agent["status"],
+        "status": status_text(agent),
+        "delivery": pause and pause_text(pause["until_ms"], pause["reason"]),
         "state": agent["state"],
         "last seen": output.time_text(agent["last_seen"]),
         "instances": agent.get("instances"),

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from broker_node.features.schedules.extension import ScheduleExtension
 from tests.mailbox.mailbox_with_users import MailboxWithUsers, good, on_both
 from tests.mailbox.tasks.commands import fetch, update
 
@@ -35,6 +36,33 @@ def test_runs_are_skipped_until_the_task_ends(is_cluster: bool) -> None:
         good(worker.command("SCHEDULE.SET.box", TASKS))
         office.system.advance(10)
         assert outcome(office) == (3, 2, "submitted")
+
+
+def count_skipping(office: MailboxWithUsers) -> float:
+    return sum(
+        extension.measure("schedules_skipping")
+        for host in office.brokers
+        for extension in host.broker.extensions
+        if isinstance(extension, ScheduleExtension)
+    )
+
+
+@pytest.mark.slow
+@on_both
+@pytest.mark.parametrize(
+    "remedy", ["TASK.CANCEL.box.{}", "SCHEDULE.PAUSE.box", "MAILBOX.REMOVE.box"]
+)
+def test_schedule_that_keeps_skipping_is_counted(is_cluster: bool, remedy: str) -> None:
+    with MailboxWithUsers(is_cluster) as office:
+        good(office.boss.command("SCHEDULE.SET.box", TASKS | {"overlap": "skip"}))
+        office.system.advance(31)
+        assert (outcome(office)[1], count_skipping(office)) == (2, 0)
+        office.restart()
+        office.system.advance(10)
+        assert (outcome(office)[1], count_skipping(office)) == (3, 1)
+        [schedule] = office.boss.command("SCHEDULE.LIST.box")["schedules"]
+        good(office.boss.command(remedy.format(schedule["last_task"]), {}))
+        assert count_skipping(office) == 0
 
 
 @pytest.mark.parametrize("body", [TASKS | {"overlap": "queue"}, {"every": 10, "overlap": "skip"}])
