@@ -210,6 +210,11 @@ class WebSocketConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._connection.connection_lost(exc)
 
+    def __del__(self) -> None:
+        """End the reference cycles of the parser, which a turn can use after the socket's end."""
+        self._frames.parser.close()
+        self._frames.parser_exc = self._frames.handshake_exc = None
+
     # --- Called by the `Connection` through `_Transport` ------------------------------------------
 
     def write(self, data: bytes) -> None:

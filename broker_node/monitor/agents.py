@@ -165,7 +165,7 @@ def _handler(answer: Answer) -> Callable[[web.Request], Awaitable[web.Response]]
         except TimeoutError:
             failure = error("UNAVAILABLE", reason="the search takes too long")
         except Mq9Error as problem:
-            failure = problem
+            failure = problem.with_traceback(None)  # It would form a cycle with this frame.
         status, code = _status(failure)
         response = json_page({"errorCode": code, "message": failure.text}, status=status)
         if status == 401:

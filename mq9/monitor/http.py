@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from typing import Any, Final, cast
 
 import msgspec
@@ -31,6 +32,34 @@ _HOST_CHARS_MAX: Final = 253  # of a name in the DNS
 _SAMPLES_PER_TURN: Final = 30  # lines of metrics; about half a millisecond
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+
+class RequestHandler(web.RequestHandler):
+    """A connection of aiohttp that leaves no reference cycle after a malformed request."""
+
+    def handle_error(
+        self,
+        request: web.BaseRequest,
+        status: int = 500,
+        exc: BaseException | None = None,
+        message: str | None = None,
+    ) -> web.StreamResponse:
+        try:
+            return super().handle_error(request, status, exc, message)
+        finally:
+            if exc is not None:
+                exc.__traceback__ = None
+
+
+def routing_error(request: web.Request) -> web.HTTPException | None:
+    """Return the error for an unknown path or method. Then the handler must not be called.
+
+    aiohttp makes a route for each such request, which refers to itself. This ends that cycle.
+    """
+    failure = request.match_info.http_exception
+    if failure is not None:
+        vars(request.match_info.route).clear()
+    return failure
 
 
 class _Guard(asyncio.Protocol):
@@ -136,14 +165,18 @@ class MonitorServer:
         self._hosts = split_list(f"{host},{allowed_hosts}".lower())
         app = web.Application(middlewares=[self._middleware])
         app.add_routes(self._routes)
-        runner = web.AppRunner(
-            app, access_log=None, handle_signals=False, keepalive_timeout=self.request_s
-        )
+        runner = web.AppRunner(app, handle_signals=False)
         await runner.setup()
         self._runner = runner
-        factory = runner.server
-        assert factory is not None
+        assert runner.server is not None
         loop = asyncio.get_running_loop()
+        factory = partial(
+            RequestHandler,
+            runner.server,
+            loop=loop,
+            access_log=None,
+            keepalive_timeout=self.request_s,
+        )
         self._listener = await loop.create_server(
             lambda: _Guard(factory(), self), **server_address(host, port)
         )
@@ -163,11 +196,15 @@ class MonitorServer:
         if isinstance(protocol, _Guard):
             protocol.renew()
         host = request.headers.get("Host")  # a browser always sends it
+        wrong = routing_error(request)
+        response: web.StreamResponse
         try:
-            if host is None or is_own_host(url_host(f"//{host}"), self._hosts):
-                response = await handler(request)
-            else:
+            if host is not None and not is_own_host(url_host(f"//{host}"), self._hosts):
                 response = self._refuse(url_host(f"//{host}")[:_HOST_CHARS_MAX])
+            elif wrong is not None:
+                response = web.Response(status=wrong.status, body=wrong.body, headers=wrong.headers)
+            else:
+                response = await handler(request)
         except BadQuery as problem:
             response = json_page({"error": str(problem)}, status=400)
         except ConnectionError:  # while the body arrives; no client reads this reply

@@ -51,10 +51,14 @@ def test_metric_counts_a_pause(server: ServerProcess) -> None:
         for url in server.monitor_urls:
             with urllib.request.urlopen(f"{url}/metrics", timeout=30) as page:  # noqa: S310  # the server of this test
                 lines += page.read().decode().splitlines()
-        return sum(float(each.split()[1]) for each in lines if each.startswith("mq9_mailboxes_paused"))
+        return sum(
+            float(each.split()[1]) for each in lines if each.startswith("mq9_mailboxes_paused")
+        )
 
     client = server.raw()
     client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "box"})
     for verb, count in ((b"PAUSE", 1), (b"RESUME", 0)):
         assert not client.call(b"$mq9.AI.MAILBOX.%b.box" % verb, {})["error"]
-        until(lambda count=count: count_paused() == count)
+        deadline_s = time.monotonic() + 60
+        while count_paused() != count:  # The broker counts every two seconds.
+            assert time.monotonic() < deadline_s

@@ -22,6 +22,7 @@ from typing import Final
 
 from broker_node.storage.interface import Table
 from broker_node.storage.lmdb_store import LmdbStore
+from mq9.common.process.garbage import COLLECTOR
 from tests.support.census import census
 from tests.support.cycles import take_cycles
 
@@ -46,7 +47,7 @@ def count_rows(pid: int, directory: Path) -> dict[str, int]:
 
 
 def count_cycles(pid: int, directory: Path) -> dict[str, int]:
-    """The cycles that the process has dropped since the last call. From the first call on, its collections free none."""
+    """The cycles that the process has dropped since the last call. From the first call on, its collector is off."""
     return _request(pid, directory, _CYCLES)
 
 
@@ -74,10 +75,11 @@ def _wait() -> None:
 
 
 def _take_all_cycles() -> dict[str, int]:
+    gc.disable()
+    gc.callbacks.clear()
+    vars(COLLECTOR).update(dict.fromkeys(("collect_young", "check", "check_limit"), lambda: None))
     gc.unfreeze()
-    cycles = take_cycles()
-    gc.set_debug(gc.DEBUG_SAVEALL)
-    return cycles
+    return take_cycles()
 
 
 def _rows() -> dict[str, int]:

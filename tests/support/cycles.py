@@ -10,10 +10,13 @@ A server freezes its old objects, so each cycle that it drops stays until a rare
 from __future__ import annotations
 
 import gc
+import threading
+import weakref
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from types import FrameType, FunctionType, GeneratorType, MethodType
+from functools import partial
+from types import CoroutineType, FrameType, FunctionType, GeneratorType, MethodType
 from typing import Any, Final
 
 _NAMES_MAX: Final = 12
@@ -21,10 +24,26 @@ _NAMES_MAX: Final = 12
 
 def take_cycles() -> Counter[str]:
     """Free the unreachable cycles, and count them by the names of their members."""
+    # A collection closes a suspended generator, which ends its cycle before it can be saved.
+    closed: list[str] = []
+    thread = threading.get_ident()
+
+    def note(name: str, _: object) -> None:
+        if threading.get_ident() == thread:  # Other threads end their coroutines meanwhile.
+            closed.append(f"{name} (suspended)")
+
+    watches = [
+        weakref.ref(each, partial(note, each.__qualname__))
+        for each in gc.get_objects()
+        if type(each) in (GeneratorType, CoroutineType)
+    ]
+    closed.clear()
     gc.set_debug(gc.DEBUG_SAVEALL)
     gc.collect()
+    found = Counter(closed)
     gc.set_debug(0)
-    found = Counter(map(_describe, _cycles(gc.garbage)))
+    watches.clear()
+    found.update(map(_describe, _cycles(gc.garbage)))
     gc.garbage.clear()
     gc.collect()
     return found

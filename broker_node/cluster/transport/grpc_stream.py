@@ -213,6 +213,10 @@ class GrpcStream(asyncio.Protocol):
         self._write_control()
         self._update_window(_CONNECTION, _WINDOW_BYTES - _WINDOW_BYTES_FIRST)
 
+    def __del__(self) -> None:
+        """End the reference cycle of h2, whose connection has a table of its own methods."""
+        vars(self._http2).clear()
+
     def connection_lost(self, exc: Exception | None) -> None:
         self._fail(str(exc or "the connection closed"))
         self.closed.set()
@@ -371,6 +375,8 @@ class GrpcStream(asyncio.Protocol):
                 future.set_exception(StreamClosed(reason))
                 # Without this call, asyncio logs an error if no task awaits the future.
                 future.exception()
+                # The frames of a waiting task would form a cycle with the error and this stream.
+                future.add_done_callback(_drop_traceback)
         self._on_closed(reason)
 
     def _check_alive(self) -> None:
@@ -480,6 +486,11 @@ class GrpcStream(asyncio.Protocol):
     def _report_writable(self) -> None:
         if self.is_writable:
             self._on_writable()
+
+
+def _drop_traceback(future: asyncio.Future[Any]) -> None:
+    if (failure := future.exception()) is not None:
+        failure.__traceback__ = None
 
 
 def _connection(*, is_client: bool) -> H2Connection:

@@ -385,6 +385,7 @@ class PeerLinks:
                 await stream.closed.wait()  # An immediate close could discard the status.
         except (OSError, StreamClosed, ProtocolError) as failure:
             log.debug("a connection of a broker closed: %s", str(failure) or type(failure).__name__)
+            failure.__traceback__ = None  # The stream keeps the error, and this frame the stream.
         finally:
             self._connections -= 1
             if stream is not None:

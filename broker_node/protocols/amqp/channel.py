@@ -21,7 +21,7 @@ from pamqp import commands
 from pamqp.base import Frame
 from pamqp.commands import Basic, Confirm, Exchange, Queue, Tx
 
-from broker_node.core import Outcome
+from broker_node.core import Outcome, release_parts
 from broker_node.protocols.amqp.deliveries import Deliveries
 from broker_node.protocols.amqp.errors import AmqpError, Code, Failure, amqp_error
 from broker_node.protocols.amqp.publishing import Publisher
@@ -209,6 +209,7 @@ class Channel:
         if self.connection.defer(Method(self.number, method)):
             return
         del self.connection.channels[self.number]
+        release_parts(self)
         self.connection.return_places()
         if method.synchronous:
             self.connection.link.send(method_frame(self.number, commands.Channel.CloseOk))

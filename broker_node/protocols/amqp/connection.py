@@ -27,7 +27,7 @@ from pamqp import commands
 from pamqp.base import Frame
 from pamqp.constants import FRAME_MIN_SIZE
 
-from broker_node.core import Broker, Port, ServerHost, Timer
+from broker_node.core import Broker, Port, ServerHost, Timer, release_parts
 from broker_node.core.listeners import (
     BaseSession,
     Connection,
@@ -501,6 +501,7 @@ class AmqpConnection(BaseSession[Input]):
         while self.channels:
             _, channel = self.channels.popitem()
             channel.close()
+            release_parts(channel)
         self.add_progress(1)
         self.routing.close(lambda _: self.add_progress(-1))
 

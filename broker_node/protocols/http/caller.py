@@ -144,16 +144,17 @@ class HttpCaller:
             reply = await replies.get()
         finally:
             self._waits.pop(replies, None)
-        if isinstance(reply, Mq9Error):
-            raise reply
-        failure = failure_in(reply)
+        failure = reply if isinstance(reply, Mq9Error) else failure_in(reply)
         if failure is None:
-            return reply
+            return cast(bytes, reply)
         # A CREATE with `public` has the errors of the v1 dialect, whose code is a status number.
         if not isinstance(cast(object, failure.code), str):
             failure.status = int(failure.code)
             failure.code = failure.fields.pop("error_code", "INVALID_REQUEST")
-        raise failure
+        try:
+            raise failure
+        finally:
+            del failure, reply  # The traceback refers to this frame.
 
     def _check_identity(self) -> None:
         if self._refusal is not None:

@@ -23,6 +23,7 @@ from mq9.common.config.limits import (
     HTTP_HEAD_BYTES_MAX,
     HTTP_IDLE_S,
 )
+from mq9.monitor.http import RequestHandler
 
 # Authorization is the longest field. Basic authentication encodes the token with base64.
 _FIELD_BYTES_MAX: Final = ACCESS_TOKEN_CHARS_MAX * 4 // 3 + 64
@@ -61,7 +62,7 @@ class HttpConnections:
             connection.abort()
 
 
-class HttpConnection(web.RequestHandler):
+class HttpConnection(RequestHandler):
     """A connection of aiohttp with a deadline."""
 
     def __init__(self, connections: HttpConnections, server: web.Server) -> None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import traceback
 from contextlib import suppress
 from functools import partial
 from typing import Final, cast
@@ -33,6 +34,7 @@ from broker_node.protocols.http.shapes import error_body
 from mq9.common.base.shares import Shares
 from mq9.common.config.limits import FETCH_BYTES_MAX, HTTP_MEMORY_SHARE, HTTP_REQUESTS_MAX
 from mq9.errors import RETRY_AFTER, CapacityError, Mq9Error, error
+from mq9.monitor.http import routing_error
 
 log = logging.getLogger("mq9.http")
 
@@ -96,6 +98,7 @@ class HttpServer:
     async def _middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         connection = cast(HttpConnection, request.protocol)
         connection.on_request(request.content)
+        wrong = routing_error(request)
         if connection.arrival.refusal:
             return self._error(error("FORBIDDEN", reason=connection.arrival.refusal))
         # Other clients get a turn between two requests that have arrived together.
@@ -104,24 +107,28 @@ class HttpServer:
             if pages.is_of_page(request):
                 # This refuses an unlisted origin. `_add_origin` adds the headers to the reply.
                 pages.origin_headers(request, self._server.settings)
-            return await handler(request)
+            return await handler(request) if wrong is None else self._refuse_route(wrong)
         except Mq9Error as failure:
             # The frames of the traceback would keep the body alive in a reference cycle.
             return self._error(failure.with_traceback(None))
-        except web.HTTPMethodNotAllowed as wrong:
-            allowed = wrong.headers["Allow"]
-            body = error_body(error("INVALID_REQUEST", reason=f"use the method {allowed}"))
-            return self._json(body, web.HTTPMethodNotAllowed.status_code, {"Allow": allowed})
-        except web.HTTPNotFound:
-            return self._error(
-                error("UNKNOWN_COMMAND", subject="this path is not in /openapi.json")
-            )
+        except asyncio.CancelledError as cancellation:
+            # The frame of a task group keeps the error whose traceback has this frame.
+            traceback.clear_frames(cancellation.__traceback__)
+            raise
         except (OSError, web.RequestPayloadError, HttpProcessingError):
             return self._error(error("INVALID_REQUEST", reason="the body is incomplete"))
         except Exception:  # the log of aiohttp is off
             log.exception("a bug in a request of an HTTP client")
             self._broker.counters.errors += 1
             return self._error(error("INTERNAL"))
+
+    def _refuse_route(self, wrong: web.HTTPException) -> web.StreamResponse:
+        if not isinstance(wrong, web.HTTPMethodNotAllowed):
+            unknown = error("UNKNOWN_COMMAND", subject="this path is not in /openapi.json")
+            return self._error(unknown)
+        allowed = wrong.headers["Allow"]
+        body = error_body(error("INVALID_REQUEST", reason=f"use the method {allowed}"))
+        return self._json(body, wrong.status, {"Allow": allowed})
 
     async def _describe(self, _: web.Request) -> web.Response:
         return self._json(description())

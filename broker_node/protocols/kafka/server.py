@@ -130,9 +130,11 @@ class KafkaServer:
             assert task is not None, "`on_accepted` has created it"
             self.connections[task] = connection
             await connection.run()
-        except (EOFError, ConnectionError):
+        except (EOFError, ConnectionError) as failure:
+            failure.__traceback__ = None  # The reader keeps the error, and this frame the reader.
             log.debug("Kafka client %d from %s has disconnected", client.id, address)
         except (OSError, ProtocolError) as failure:  # OSError: also TimeoutError and errors of TLS
+            failure.__traceback__ = None
             log.info(
                 "closing Kafka client %d from %s: %s",
                 client.id,

@@ -217,6 +217,7 @@ class MailboxFeeds:
         self._is_closed = True
         for feed in list(self._feeds.values()):
             feed.end(is_connected=False)
+        self._feeds.clear()  # Each feed refers to this object.
 
     # --- Rounds -----------------------------------------------------------------------------------
 

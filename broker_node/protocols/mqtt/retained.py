@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from broker_node.core import Port, Sublist, Subscription
+from broker_node.core import Port, Sublist, Subscription, ignore_result
 from broker_node.protocols.jetstream.api.retained import Page, Read, read_page
 from broker_node.protocols.mqtt.pacing import MqttSteps, longer, portions
 from broker_node.protocols.mqtt.wire.packets import Filter
@@ -98,6 +98,8 @@ class RetainedReader:
         self._due = {}
         self._searches = []
         self._found = None
+        # The callbacks form a reference cycle with the subscriptions of the client.
+        self._has_capacity, self._deliver = lambda: False, ignore_result
 
     def on_live(self, subject: bytes) -> None:
         """Note a live message that is also retained, so that no older one follows it."""

@@ -183,6 +183,7 @@ class FilterDirectory:
                 self.count -= 1
                 for sub in routes.pop(key).subscriptions:
                     self._subjects.remove(sub)
+                route.subscriptions = ()  # They refer to their route.
             elif entry.qos:
                 self.count += 1
                 routes[key] = route = _Route(slot, entry)
