@@ -174,7 +174,7 @@ class MonitorServer:
             RequestHandler,
             runner.server,
             loop=loop,
-            access_log=None,
+            access_log=None,  # type: ignore[arg-type]  # aiohttp's own runner passes None too
             keepalive_timeout=self.request_s,
         )
         self._listener = await loop.create_server(
