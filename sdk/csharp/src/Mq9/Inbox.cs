@@ -43,11 +43,7 @@ internal sealed class Inbox(Mq9Client client, string mailAddress, string groupNa
         Message? message;
         try
         {
-            await WaitAsync(
-                    timeout is null ? TimeSpan.MaxValue : Clock.Now + Clock.Bounded(timeout.Value),
-                    cancellation
-                )
-                .ConfigureAwait(false);
+            await WaitAsync(Clock.EndOf(timeout), cancellation).ConfigureAwait(false);
         }
         catch (OperationCanceledException) when (cancellation.IsCancellationRequested)
         {
@@ -71,11 +67,18 @@ internal sealed class Inbox(Mq9Client client, string mailAddress, string groupNa
             );
     }
 
-    public async Task<bool> AckAsync(Message message, CancellationToken cancellation)
+    public Task<bool> AckAsync(Message message, CancellationToken cancellation) =>
+        AckAsync(client, message, cancellation);
+
+    private async Task<bool> AckAsync(
+        Mq9Client sender,
+        Message message,
+        CancellationToken cancellation
+    )
     {
         try
         {
-            await GiveBackAsync(message, new(), cancellation).ConfigureAwait(false);
+            await GiveBackAsync(sender, message, new(), cancellation).ConfigureAwait(false);
             return message.IsAcknowledged = true;
         }
         catch (RequestException failure)
@@ -112,13 +115,10 @@ internal sealed class Inbox(Mq9Client client, string mailAddress, string groupNa
             {
                 if (previous is not null)
                 {
-                    await AckAsync(previous, cancellation).ConfigureAwait(false);
+                    await AckAsync(client.Until(end), previous, cancellation).ConfigureAwait(false);
                     previous = null;
                 }
-                var rest = Clock.Max(
-                    TimeSpan.Zero,
-                    Clock.Min(Consumer.DefaultWait, end - Clock.Now)
-                );
+                var rest = Clock.Min(Consumer.DefaultWait, Clock.Until(end));
                 if (_fetching is { IsCompleted: false } earlier) // it may wait for longer than this call
                 {
                     await earlier
@@ -128,9 +128,8 @@ internal sealed class Inbox(Mq9Client client, string mailAddress, string groupNa
                 }
                 else if (Volatile.Read(ref _arrived) is null)
                 {
-                    await (_fetching = FetchAsync(rest))
-                        .WaitAsync(cancellation)
-                        .ConfigureAwait(false);
+                    _fetching = FetchUntilReplyAsync(rest);
+                    await WaitForFetchAsync(_fetching, end, cancellation).ConfigureAwait(false);
                 }
             }
             catch (Mq9Exception failure) when (failure.Retryable) // also if too many workers wait
@@ -138,9 +137,46 @@ internal sealed class Inbox(Mq9Client client, string mailAddress, string groupNa
                 client.Log.Warning(
                     $"cannot receive from {mailAddress}; retrying: {failure.Message}"
                 );
-                await Task.Delay(pauses.Next(), cancellation).ConfigureAwait(false);
+                await Task.Delay(Clock.Min(pauses.Next(), Clock.Until(end)), cancellation)
+                    .ConfigureAwait(false);
             }
         } while (Volatile.Read(ref _arrived) is null && Clock.Now < end);
+    }
+
+    /// <summary>Also returns if the reply is overdue. A slow link prolongs the time.</summary>
+    private async Task WaitForFetchAsync(Task fetch, TimeSpan end, CancellationToken cancellation)
+    {
+        var limit = Clock.Bounded(Clock.Until(end) + Mq9Client.LastReply);
+        using var deadline = new Deadline(limit, client.Connection.Congestion, cancellation);
+        try
+        {
+            await fetch.WaitAsync(deadline.Token).ConfigureAwait(false);
+        }
+        catch (OperationCanceledException) when (!cancellation.IsCancellationRequested)
+        {
+            // The FETCH continues without this call.
+        }
+    }
+
+    /// <summary>A silent broker can still execute a FETCH that has timed out.</summary>
+    /// <remarks>
+    /// So this repeats it, also if the program has stopped waiting: then its message returns to the
+    /// group.
+    /// </remarks>
+    private async Task FetchUntilReplyAsync(TimeSpan wait)
+    {
+        for (; ; wait = TimeSpan.Zero)
+        {
+            try
+            {
+                await FetchAsync(wait).ConfigureAwait(false);
+                return;
+            }
+            catch (RequestTimeoutException late)
+            {
+                client.Log.Warning($"cannot receive from {mailAddress}; retrying: {late.Message}");
+            }
+        }
     }
 
     /// <summary>Gives the next message to the program if it still waits. Otherwise it returns the message to the group.</summary>
@@ -210,7 +246,14 @@ internal sealed class Inbox(Mq9Client client, string mailAddress, string groupNa
             .ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
 
     /// <summary>Tells the broker what has happened to the message. Once the broker has replied, this inbox has none.</summary>
-    public async Task GiveBackAsync(
+    public Task GiveBackAsync(
+        Message message,
+        AckOptions options,
+        CancellationToken cancellation
+    ) => GiveBackAsync(client, message, options, cancellation);
+
+    private async Task GiveBackAsync(
+        Mq9Client sender,
         Message message,
         AckOptions options,
         CancellationToken cancellation
@@ -222,7 +265,7 @@ internal sealed class Inbox(Mq9Client client, string mailAddress, string groupNa
         }
         try
         {
-            await client
+            await sender
                 .SettleAsync(
                     mailAddress,
                     groupName,

@@ -112,7 +112,7 @@ public sealed class Message
     /// <summary>The mailbox as the reader has named it, perhaps with the owner token.</summary>
     internal string GivenAddress { get; set; } = "";
 
-    internal Mq9Client Client { get; init; } = null!;
+    internal Mq9Client Client { get; set; } = null!;
 
     internal IMessageSource? Source { get; set; }
 

@@ -897,7 +897,14 @@ public sealed partial class Mq9Client
     private Attempts NewAttempts(TimeSpan wait, bool retries, CancellationToken cancellation) =>
         _isClosing.IsSet
             ? throw Errors.InvalidRequest("the client is closed")
-            : new(_timeout + wait, Connection.Congestion, cancellation) { Retries = retries };
+            : new(WithinLimit(_timeout + wait), Connection.Congestion, cancellation)
+            {
+                Retries = retries,
+                Owner = _owner,
+            };
+
+    private TimeSpan WithinLimit(TimeSpan time) =>
+        _limit is { } end ? Clock.Min(time, Clock.Until(end) + LastReply) : time;
 
     private Task<T> RequestAsync<T>(Attempts attempts, Func<Request> request, JsonTypeInfo<T> type)
         where T : Reply =>

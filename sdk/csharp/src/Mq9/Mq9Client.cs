@@ -1,5 +1,6 @@
 using System.Runtime.CompilerServices;
 using Mq9.Nats;
+using Mq9.Runs;
 using Mq9.Sealing;
 using Mq9.Traces;
 
@@ -23,12 +24,19 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
     // For a broker that does not respond.
     internal static readonly TimeSpan CloseTimeout = TimeSpan.FromSeconds(4);
 
+    // After the limit of a call, its last request has this time for the reply.
+    internal static readonly TimeSpan LastReply = TimeSpan.FromMilliseconds(1500);
+
     // The copies of WithTimeout share all these objects.
     private readonly Lock _gate = new();
     private readonly HashSet<Consumer> _consumers = [];
     private readonly OrderedDictionary<(string Address, string Group), Inbox> _inboxes = []; // the latest use last
     private readonly Signal _isClosing = new();
+
+    // Each copy has its own.
     private TimeSpan _timeout;
+    private TaskLink? _owner; // the run whose requests these are
+    private TimeSpan? _limit; // when the call of the program ends
 
     /// <summary>A client that connects with <see cref="OpenAsync"/>. Most programs use <c>ConnectAsync</c> instead.</summary>
     /// <param name="servers">
@@ -42,7 +50,7 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
         servers ??= Variables.Get("MQ9_URL") ?? Variables.DefaultUrl;
         _timeout = Clock.Bounded(options.Timeout);
         Log = new(options.Log);
-        Values = options.Json is null ? Values.Default : new(options.Json);
+        Values = options.Json is null ? Values.Default : new(options.Json) { Log = Log };
         options = Variables.Complete(servers, options);
         Sealer = new(options, Log);
         Connection = new(servers, options, Log);
@@ -107,7 +115,7 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
     public Mq9Client WithTimeout(TimeSpan timeout)
     {
         var copy = (Mq9Client)MemberwiseClone();
-        copy._timeout = Clock.Bounded(timeout);
+        (copy._timeout, copy._owner, copy._limit) = (Clock.Bounded(timeout), null, null);
         return copy;
     }
 
@@ -338,6 +346,29 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
 
     /// <inheritdoc cref="DisposeAsync"/>
     public void Dispose() => CloseAsync().GetAwaiter().GetResult();
+
+    /// <summary>Returns the same client for a run, whose requests wait out an outage.</summary>
+    internal Mq9Client ForRun(TaskLink link)
+    {
+        var copy = WithTimeout(_timeout);
+        copy._owner = link;
+        return copy;
+    }
+
+    /// <summary>Returns the same client for a call that ends at this time of the clock.</summary>
+    /// <remarks>
+    /// A run ignores the limit during an outage: only the broker knows whether a subtask is late.
+    /// </remarks>
+    internal Mq9Client Until(TimeSpan end)
+    {
+        if (_owner is not null || end == TimeSpan.MaxValue)
+        {
+            return this;
+        }
+        var copy = WithTimeout(_timeout);
+        copy._limit = end;
+        return copy;
+    }
 
     /// <summary>The consumer must stop with the client.</summary>
     internal void OnConsumerStarted(Consumer consumer)

@@ -122,6 +122,9 @@ public sealed record Mq9TaskStatus(
     /// <summary>The signals that the function has never read, once the task has ended.</summary>
     public IReadOnlyList<UnreadSignal> UnreadSignals { get; init; } = [];
 
+    /// <summary>Who has answered the questions of the task, oldest first.</summary>
+    public IReadOnlyList<Answered> Answers { get; init; } = [];
+
     /// <summary>The number of replay warnings. The steps of the task have their texts.</summary>
     public int Warnings { get; init; }
 
@@ -220,11 +223,12 @@ public sealed partial class Mq9Task
         CancellationToken cancellationToken = default
     )
     {
+        var limited = _client.Until(Clock.EndOf(timeout));
         var status = await WaitCompletedAsync(timeout, cancellationToken).ConfigureAwait(false);
         var value =
             !status.ResultObject ? status.Result
             : typeof(T) == typeof(Mq9File) ? new Mq9File(_client, ObjectOf(status))
-            : await LoadAsync(ObjectOf(status), cancellationToken)
+            : await LoadAsync(limited, ObjectOf(status), cancellationToken)
                 .ConfigureAwait(false);
         return _client.Values.Convert<T>(
             status.ResultFiles ? FileFields.Attach(_client, value, FileFields.ClusterOf(Id)) : value
@@ -368,13 +372,25 @@ public sealed partial class Mq9Task
     /// Answers the question with this <see cref="TaskQuestion.Id"/>, which can be that of a
     /// subtask.
     /// </summary>
-    public async Task<bool> AnswerAsync(
+    public Task<bool> AnswerAsync(
         object? payload,
         string? question,
         CancellationToken cancellationToken = default
+    ) => AnswerOnBehalfOfAsync("", payload, question, cancellationToken);
+
+    /// <summary>Answers for a person who has no login at the broker.</summary>
+    /// <remarks>
+    /// The task stores the name as the claim of this client's user. It grants nothing.
+    /// </remarks>
+    public async Task<bool> AnswerOnBehalfOfAsync(
+        string person,
+        object? payload,
+        string? question = null,
+        CancellationToken cancellationToken = default
     )
     {
-        var status = (await CurrentAsync(cancellationToken).ConfigureAwait(false)).ToStatus(Id);
+        var claim = Wire.Optional(person);
+        var status = await StatusForAnswerAsync(claim, cancellationToken).ConfigureAwait(false);
         question = Wire.Optional(question) ?? _questionId;
         if (
             question is null
@@ -388,13 +404,13 @@ public sealed partial class Mq9Task
         {
             if (question is null)
             {
-                return await AnswerOwnAsync(payload, status, _lastEvent, cancellationToken)
+                return await AnswerOwnAsync(payload, claim, status, _lastEvent, cancellationToken)
                     .ConfigureAwait(false);
             }
             if (OwnGeneration(question) is { } generation)
             {
                 return (generation == status.Generation || generation == status.QuestionId)
-                    && await AnswerOwnAsync(payload, status, null, cancellationToken)
+                    && await AnswerOwnAsync(payload, claim, status, null, cancellationToken)
                         .ConfigureAwait(false);
             }
             JsonNode? answer = Wire.Raw(_client.Values.ToJson(payload, "answer"));
@@ -407,7 +423,12 @@ public sealed partial class Mq9Task
                     return false;
                 }
             }
-            var body = new JsonObject { ["id"] = question, ["answer"] = answer };
+            var body = new JsonObject
+            {
+                ["id"] = question,
+                ["answer"] = answer,
+                ["on_behalf_of"] = claim,
+            };
             await ChangeAsync("TASK.ANSWER", body, cancellationToken).ConfigureAwait(false);
             return true;
         }
@@ -661,14 +682,14 @@ public sealed partial class Mq9Task
         CancellationToken cancellation
     )
     {
-        var end = timeout is null ? TimeSpan.MaxValue : Clock.Now + Clock.Bounded(timeout.Value);
+        var end = Clock.EndOf(timeout);
         var (pauses, isQuestionLogged) = (new Backoff(), false);
         do
         {
             try
             {
-                var wait = Clock.Max(TimeSpan.Zero, Clock.Min(Wait, end - Clock.Now));
-                var reply = await GetAsync(WaitForEnd(wait), wait, cancellation)
+                var wait = Clock.Min(Wait, Clock.Until(end));
+                var reply = await GetAsync(_client.Until(end), WaitForEnd(wait), wait, cancellation)
                     .ConfigureAwait(false);
                 var status = StatusOf(reply);
                 if (status.HasEnded)
@@ -690,7 +711,8 @@ public sealed partial class Mq9Task
                 _client.Log.Warning(
                     $"cannot follow a task of {_address}; retrying: {failure.Message}"
                 );
-                await Task.Delay(pauses.Next(), cancellation).ConfigureAwait(false);
+                await Task.Delay(Clock.Min(pauses.Next(), Clock.Until(end)), cancellation)
+                    .ConfigureAwait(false);
             }
         } while (Clock.Now < end);
         var late = Errors.Timeout("the task has not ended", timeout!.Value);
@@ -700,13 +722,17 @@ public sealed partial class Mq9Task
         );
     }
 
-    private async Task<object?> LoadAsync(Reference reference, CancellationToken cancellation)
+    private async Task<object?> LoadAsync(
+        Mq9Client client,
+        Reference reference,
+        CancellationToken cancellation
+    )
     {
         using var work = AsChild is null
             ? null
             : await AsChild.BeginReadingAsync().ConfigureAwait(false);
         var content = await Download
-            .LoadAsync(_client, reference, "OpenResultAsync or SaveResultAsync", cancellation)
+            .LoadAsync(client, reference, "OpenResultAsync or SaveResultAsync", cancellation)
             .ConfigureAwait(false);
         return reference.Type switch
         {
@@ -718,8 +744,26 @@ public sealed partial class Mq9Task
         };
     }
 
+    /// <summary>An older broker would drop the name of the person.</summary>
+    private async Task<Mq9TaskStatus> StatusForAnswerAsync(
+        string? person,
+        CancellationToken cancellation
+    )
+    {
+        var reading = person is null
+            ? CurrentAsync(cancellation)
+            : GetAsync(Answered.Probe(), TimeSpan.Zero, cancellation);
+        var reply = await reading.ConfigureAwait(false);
+        return person is null || reply.Answers is not null
+            ? reply.ToStatus(Id)
+            : throw Errors.Unavailable(
+                "answers on behalf of a person need the newest release on all brokers"
+            );
+    }
+
     private async Task<bool> AnswerOwnAsync(
         object? payload,
+        string? person,
         Mq9TaskStatus status,
         WireEvent? asked,
         CancellationToken cancellation
@@ -745,6 +789,7 @@ public sealed partial class Mq9Task
         }
         var answer = AnswerTo(asked?.Event, payload)
             .WithHeader("mq9-task", _name)
+            .WithHeader("mq9-on-behalf-of", person)
             .WithHeader("mq9-if-generation", generation.ToString(CultureInfo.InvariantCulture));
         await _client.PostAsync(answer, cancellation).ConfigureAwait(false);
         return true;
@@ -898,10 +943,9 @@ public sealed partial class Mq9Task
         {
             return null;
         }
-        var deadline = Reply.OptionalTime(asked.DeadlineMs);
         // The first one stays, so the broker cannot exchange a question that the caller has read.
         return _askers.GetOrAdd(id, asker) == asker
-            ? new(id, Values.FromJson(value), asker.Agent, [], "", null, deadline)
+            ? asked.Opened(Values.FromJson(value), asker.Agent)
             : null;
     }
 
@@ -913,13 +957,7 @@ public sealed partial class Mq9Task
         _seal is null ? asked?.ToQuestion()
         : asked is null ? null
         : OwnGeneration(asked.Id) is null ? QuestionOfSubtask(asked, _seal)
-        : asked.ToQuestion() with
-        {
-            Value = ValueOf(asked.Question, "event"),
-            Choices = [],
-            Type = "",
-            Default = null,
-        };
+        : asked.Opened(ValueOf(asked.Question, "event"), asked.Agent ?? "");
 
     /// <summary>The state of the task as the broker has it. This also finds its current address.</summary>
     internal Task<TaskReply> CurrentAsync(CancellationToken cancellation) =>
@@ -935,7 +973,14 @@ public sealed partial class Mq9Task
             cancellation
         );
 
+    private Task<TaskReply> GetAsync(
+        JsonObject body,
+        TimeSpan wait,
+        CancellationToken cancellation
+    ) => GetAsync(_client, body, wait, cancellation);
+
     private async Task<TaskReply> GetAsync(
+        Mq9Client client,
         JsonObject body,
         TimeSpan wait,
         CancellationToken cancellation
@@ -943,7 +988,13 @@ public sealed partial class Mq9Task
     {
         while (true)
         {
-            var reply = await GetAtAsync(_address, body, wait, cancellation).ConfigureAwait(false);
+            var reply = await client
+                .CallAsync(
+                    new("TASK.GET", body, _address, _name) { Wait = wait },
+                    WireJson.Default.TaskReply,
+                    cancellation
+                )
+                .ConfigureAwait(false);
             if (string.IsNullOrEmpty(reply.MovedTo))
             {
                 return reply;

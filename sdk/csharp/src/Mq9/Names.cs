@@ -103,6 +103,11 @@ public sealed partial class Mq9Client
         CancellationToken cancellation
     )
     {
+        // The lookup of a run or of a call with a limit has another deadline, so nobody shares it.
+        if (NeedsLookup(text) && (_owner is not null || _limit is not null))
+        {
+            return AloneAsync();
+        }
         if (NeedsLookup(text))
         {
             lock (_turns)
@@ -118,6 +123,10 @@ public sealed partial class Mq9Client
             }
         }
         return request(KnownAddress(text));
+
+        async Task<T> AloneAsync() =>
+            await request(await VerifyAsync(text, cancellation).ConfigureAwait(false))
+                .ConfigureAwait(false);
 
         async Task<Task<T>> AfterAsync(Task<string> before, TaskCompletionSource<string> turn)
         {

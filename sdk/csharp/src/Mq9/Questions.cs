@@ -18,6 +18,12 @@ public sealed record AskOptions
     /// <summary>boolean, integer, number, string, object or array. Without choices, a simple type argument sets it.</summary>
     public string? Type { get; init; }
 
+    /// <summary>
+    /// Only these users, and the members of groups such as <c>group:finance</c>, may answer. The
+    /// broker refuses everybody else, also the caller.
+    /// </summary>
+    public IReadOnlyList<string>? Approvers { get; init; }
+
     /// <summary>After this time, the answer is the default. Without a default, the task fails then.</summary>
     public TimeSpan? Timeout { get; init; }
 
@@ -46,7 +52,7 @@ public sealed record AskOptions
                 },
             };
 
-    /// <summary>What the broker gets, or null. Of a sealed task, it may know only the time.</summary>
+    /// <summary>What the broker gets, or null. Of a sealed task, it may know only the time and the approvers.</summary>
     internal JsonObject? ForBroker(Values values, bool isSealed)
     {
         if (_hasDefault && (isSealed || Timeout is null))
@@ -55,11 +61,16 @@ public sealed record AskOptions
                 "a default answer needs a timeout, and a task that is not sealed"
             );
         }
+        if (Approvers is [])
+        {
+            throw Errors.InvalidRequest("Approvers needs at least one user or group");
+        }
         var choices = Choices?.Select(each => Wire.Raw(values.ToJson(each, "choice")));
         var fields = new JsonObject
         {
             ["choices"] = isSealed || choices is null ? null : new JsonArray([.. choices]),
             ["type"] = isSealed ? null : Type,
+            ["approvers"] = Approvers is null ? null : new JsonArray([.. Approvers]),
             ["timeout_ms"] = Wire.Milliseconds(Timeout),
             ["default"] = _hasDefault ? Wire.Raw(values.ToJson(Default, "default")) : null,
         };
@@ -106,7 +117,51 @@ public sealed record TaskQuestion(
     string Type,
     object? Default,
     DateTimeOffset? Deadline
-);
+)
+{
+    /// <summary>The users and groups who may answer; empty if the question names none.</summary>
+    public IReadOnlyList<string> Approvers { get; init; } = [];
+
+    /// <summary>Why the worker has refused the previous answer, or an empty text.</summary>
+    public string Refusal { get; init; } = "";
+}
+
+/// <summary>Who has answered a question, and when.</summary>
+/// <param name="User">The authenticated user, or an empty text.</param>
+/// <param name="Time">
+/// By the clock of the broker; null if an older broker or worker has left no record.
+/// </param>
+/// <param name="OnBehalfOf">
+/// The person for whom that user says it has answered, or an empty text. Nobody has checked it.
+/// </param>
+/// <param name="IsDefault">The deadline of the question has given the answer.</param>
+public sealed record Answered(string User, DateTimeOffset? Time, string OnBehalfOf, bool IsDefault)
+{
+    /// <summary>The broker adds it to an answer, with the record as JSON.</summary>
+    internal const string Header = "mq9-answered";
+
+    /// <summary>A TASK.GET whose reply has <c>answers</c> only if all brokers keep them.</summary>
+    internal static JsonObject Probe() => new() { ["limit"] = 0, ["answers"] = true };
+
+    /// <summary>The record in a row or a header, if it has the form of one.</summary>
+    internal static Answered? From(JsonElement? json)
+    {
+        try
+        {
+            return json?.Deserialize(RunJson.Default.WireAnswered)?.ToRecord();
+        }
+        catch (JsonException) // an older broker delivers any header
+        {
+            return null;
+        }
+    }
+}
+
+internal sealed record WireAnswered(string? User, long? TimeMs, string? OnBehalfOf, bool Default)
+{
+    public Answered ToRecord() =>
+        new(User ?? "", Reply.OptionalTime(TimeMs), OnBehalfOf ?? "", Default);
+}
 
 internal sealed record WireQuestion(
     string? Id,
@@ -116,7 +171,9 @@ internal sealed record WireQuestion(
     string? Type,
     JsonElement? Default,
     JsonElement? Sealed,
-    long? DeadlineMs
+    long? DeadlineMs,
+    string[]? Approvers,
+    string? Refusal
 )
 {
     public TaskQuestion ToQuestion() =>
@@ -128,5 +185,22 @@ internal sealed record WireQuestion(
             Type ?? "",
             Values.FromJson(Default),
             Reply.OptionalTime(DeadlineMs)
-        );
+        )
+        {
+            Approvers = Approvers ?? [],
+            Refusal = Refusal ?? "",
+        };
+
+    /// <summary>
+    /// The question of a sealed task, without the fields that only the broker vouches for.
+    /// </summary>
+    public TaskQuestion Opened(object? value, string agent) =>
+        ToQuestion() with
+        {
+            Value = value,
+            Agent = agent,
+            Choices = [],
+            Type = "",
+            Default = null,
+        };
 }

@@ -464,7 +464,8 @@ internal sealed record TaskReply(
     WireSignal[]? UnreadSignals,
     long? QuestionId,
     bool Resumed,
-    long Steps
+    long Steps,
+    WireAnswered[]? Answers
 ) : Reply
 {
     public Mq9TaskStatus ToStatus(string id) =>
@@ -495,6 +496,7 @@ internal sealed record TaskReply(
             Pause = Waiting?.ToPause(),
             UnreadSignals = UnreadSignals?.Select(ToUnread).ToArray() ?? [],
             QuestionId = QuestionId,
+            Answers = Answers?.Select(each => each.ToRecord()).ToArray() ?? [],
             Routing = Routing?.ToRouting(),
         };
 

@@ -1,5 +1,6 @@
 using System.Security.Cryptography;
 using Mq9.Nats;
+using Mq9.Runs;
 
 namespace Mq9;
 
@@ -21,26 +22,34 @@ internal sealed class Backoff(Func<double>? random = null)
     public void Reset() => _step = First;
 
     /// <summary>Repeats a call while no broker is available, for example because it restarts.</summary>
-    public static async Task<T> OutlastAsync<T>(
+    public static Task<T> OutlastAsync<T>(
         Func<Task<T>> call,
         Log log,
         string action,
         CancellationToken cancellation
+    ) => OutlastAsync(call, log, action, TimeSpan.MaxValue, cancellation);
+
+    /// <summary>Repeats a call during an outage, until this time of the clock.</summary>
+    public static async Task<T> OutlastAsync<T>(
+        Func<Task<T>> call,
+        Log log,
+        string action,
+        TimeSpan end,
+        CancellationToken cancellation
     )
     {
-        for (
-            var pauses = new Backoff();
-            ;
-            await Task.Delay(pauses.Next(), cancellation).ConfigureAwait(false)
-        )
+        var pauses = new Backoff();
+        while (true)
         {
             try
             {
                 return await call().ConfigureAwait(false);
             }
-            catch (UnavailableException failure) when (failure.Retryable)
+            catch (UnavailableException failure) when (failure.Retryable && Clock.Now < end)
             {
                 log.Warning($"cannot {action}; retrying: {failure.Message}");
+                await Task.Delay(Clock.Min(pauses.Next(), Clock.Until(end)), cancellation)
+                    .ConfigureAwait(false);
             }
         }
     }
@@ -67,7 +76,8 @@ internal static class ReplyTokens
 /// <summary>The attempts of one call.</summary>
 /// <remarks>
 /// A call has one deadline. Until then, the client retries an attempt that fails because the broker cannot answer at the moment.
-/// Retries are safe: SEND has an mq9-msg-id, and repeating another command changes nothing.
+/// Retries are safe: SEND has an mq9-msg-id, and repeating another command changes nothing. For a request of a run, the
+/// deadline begins again as long as the run lasts.
 /// </remarks>
 internal sealed class Attempts(TimeSpan timeout, Congestion congestion, CancellationToken caller)
 {
@@ -95,9 +105,32 @@ internal sealed class Attempts(TimeSpan timeout, Congestion congestion, Cancella
     /// </summary>
     public bool Retries { get; init; } = true;
 
+    /// <summary>The run whose request this is.</summary>
+    public TaskLink? Owner { get; init; }
+
     /// <summary>The decoded reply of the first successful attempt. Throws the first error that a retry cannot fix.</summary>
     /// <remarks>At the deadline, the error is TIMEOUT if the client waited for a response, otherwise what prevented it.</remarks>
     public async Task<T> RunAsync<T>(
+        Func<Task<ReadOnlyMemory<byte>>> attempt,
+        Func<ReadOnlyMemory<byte>, T> decode
+    )
+    {
+        while (true)
+        {
+            try
+            {
+                return await RunUntilDeadlineAsync(attempt, decode).ConfigureAwait(false);
+            }
+            catch (UnavailableException outage) when (Owner is { HasEnded: false } && Retries)
+            {
+                Owner.OnOutage(outage);
+                HasLostResponse |= outage is RequestTimeoutException;
+                BlockedBy = null;
+            }
+        }
+    }
+
+    private async Task<T> RunUntilDeadlineAsync<T>(
         Func<Task<ReadOnlyMemory<byte>>> attempt,
         Func<ReadOnlyMemory<byte>, T> decode
     )

@@ -28,6 +28,9 @@ public sealed record ApproveOptions
     /// </summary>
     public string? Name { get; init; }
 
+    /// <inheritdoc cref="AskOptions.Approvers"/>
+    public IReadOnlyList<string>? Approvers { get; init; }
+
     /// <summary>Without an answer in this time, the result is false.</summary>
     public TimeSpan? Timeout { get; init; }
 }
@@ -156,7 +159,13 @@ public sealed partial class RunningTask
     )
     {
         // A yes to "Pay 5?" must not approve "Pay 5000?", whatever has changed the words.
-        var rules = new AskOptions { Name = options?.Name, Type = "boolean", IsExact = true };
+        var rules = new AskOptions
+        {
+            Name = options?.Name,
+            Approvers = options?.Approvers,
+            Type = "boolean",
+            IsExact = true,
+        };
         if (options?.Timeout is not { } duration)
         {
             return await AskAsync<bool>(question, rules, cancellationToken).ConfigureAwait(false);
@@ -177,6 +186,7 @@ public sealed partial class RunningTask
         }
         catch (TimeoutException expiry) when (expiry == timeout.Expiry)
         {
+            OnAnswered(rules.Name, new("", null, "", IsDefault: true));
             return false;
         }
     }

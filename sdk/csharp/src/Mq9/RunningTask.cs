@@ -1,3 +1,4 @@
+using System.Collections.Immutable;
 using System.Runtime.CompilerServices;
 using Mq9.Inspection;
 using Mq9.Replays;
@@ -24,11 +25,14 @@ public sealed partial class RunningTask
     private Run? _run; // most functions need none
     private object? _runGate;
     private int _threadCount;
+    private volatile Answered? _lastAnswer;
+    private ImmutableDictionary<string, Answered> _namedAnswers = [];
     private Run? _collecting; // if this is the clean-up of another task, or a replay check
 
     internal RunningTask(IWorkplace place, Message message)
     {
         Link = new(place, message);
+        message.Client = Link.Client;
         _snapshot = new(Link);
         Output = Link.HasTask ? new(Link) : null;
     }
@@ -212,7 +216,8 @@ public sealed partial class RunningTask
     /// <summary>Asks the caller, and returns the answer.</summary>
     /// <remarks>
     /// The first call ends the run. When the answer has arrived, the function starts again, and this call returns it. Without
-    /// <see cref="AskOptions.Name"/>, the question must be the same in each run. An answer of another type ends the task.
+    /// <see cref="AskOptions.Name"/>, the question must be the same in each run. After an answer that does not have the type,
+    /// the task asks again with the reason.
     /// </remarks>
     [OverloadResolutionPriority(1)]
     public Task<T> AskAsync<T>(object? question, CancellationToken cancellationToken = default) =>
@@ -232,6 +237,14 @@ public sealed partial class RunningTask
                 cancellationToken
             )
         );
+
+    /// <summary>
+    /// Who has given the latest answer that <c>AskAsync</c> or <c>ApproveAsync</c> has returned.
+    /// </summary>
+    /// <remarks>It is the same in each replay. <see cref="SaveAsync"/> clears it.</remarks>
+    /// <param name="name">Only the answers to the question with this name count.</param>
+    public Answered? LastAnswer(string? name = null) =>
+        name is null ? _lastAnswer : _namedAnswers.GetValueOrDefault(name);
 
     /// <summary>Adds a step that runs only if the task is canceled or fails, also while it waits.</summary>
     /// <remarks>The last one runs first. Call this before the step that it undoes: the task can end during that step.</remarks>
@@ -400,6 +413,9 @@ public sealed partial class RunningTask
                 );
             }
             _snapshot.Value = Client.Values.ToJson(snapshot, "snapshot");
+
+            // A run that starts from the snapshot does not pass the questions before it.
+            (_lastAnswer, _namedAnswers) = (null, []);
             return Link.HasTask
                 ? _snapshot.SaveAsync(RunOfCaller, cancellationToken)
                 : Task.CompletedTask;
@@ -465,6 +481,15 @@ public sealed partial class RunningTask
     {
         (_collecting, Scope.Current) = (replay.Collecting, new(this, null));
         return await replay.CollectAsync(function).ConfigureAwait(false);
+    }
+
+    internal void OnAnswered(string? name, Answered record)
+    {
+        _lastAnswer = record;
+        if (name is not null)
+        {
+            ImmutableInterlocked.Update(ref _namedAnswers, all => all.SetItem(name, record));
+        }
     }
 
     internal void CountThreads(int change) => Interlocked.Add(ref _threadCount, change);

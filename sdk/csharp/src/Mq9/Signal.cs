@@ -45,6 +45,13 @@ internal static class Clock
 
     public static TimeSpan Max(TimeSpan one, TimeSpan other) => one > other ? one : other;
 
+    /// <summary>When a timeout of the program ends. Without one, this is never.</summary>
+    public static TimeSpan EndOf(TimeSpan? timeout) =>
+        timeout is { } limit ? Now + Bounded(limit) : TimeSpan.MaxValue;
+
+    /// <summary>The time until an end: at least zero, and at most what a timer accepts.</summary>
+    public static TimeSpan Until(TimeSpan end) => Min(TimerMax, Max(TimeSpan.Zero, end - Now));
+
     /// <summary>A timeout of the program as a time that a timer accepts. The longest one stands for no limit.</summary>
     public static TimeSpan Bounded(TimeSpan timeout) =>
         timeout == Timeout.InfiniteTimeSpan ? TimerMax : Min(TimerMax, Max(TimeSpan.Zero, timeout));

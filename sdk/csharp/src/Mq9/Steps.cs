@@ -51,6 +51,9 @@ public sealed record TaskStep(
     object? Result
 )
 {
+    /// <summary>Who has given the answer in a step of the kind answer, if it has a record.</summary>
+    public Answered? Answered { get; init; }
+
     private static readonly string[] ValueFields =
     [
         "result",
@@ -62,6 +65,7 @@ public sealed record TaskStep(
         "state",
         "node",
         "fits",
+        "answered",
         "unfit",
         "class",
         "types",
@@ -89,7 +93,14 @@ public sealed record TaskStep(
             Reply.OptionalTime(row.DueMs),
             row.Error ?? "",
             ResultIn(row.Value)
-        );
+        )
+        {
+            Answered =
+                row is { Kind: Runs.Kind.Answer, Value: { ValueKind: JsonValueKind.Object } value }
+                && value.TryGetProperty("answered", out var record)
+                    ? Answered.From(record)
+                    : null,
+        };
 
     /// <summary>A worker without an mq9 client can store a value of any form.</summary>
     private static object? ResultIn(JsonElement? json)

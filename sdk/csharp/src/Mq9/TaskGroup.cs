@@ -59,7 +59,7 @@ public sealed class TaskGroup
     /// <exception cref="NotFoundException">The group does not exist.</exception>
     public async Task<TaskGroupStatus> StatusAsync(CancellationToken cancellationToken = default)
     {
-        var reply = await GetAsync(new() { ["limit"] = 0 }, TimeSpan.Zero, cancellationToken)
+        var reply = await GetAsync(_client, new() { ["limit"] = 0 }, default, cancellationToken)
             .ConfigureAwait(false);
         var states = (reply.States ?? []).GroupBy(
             each => Words.ToState(each.Key),
@@ -79,7 +79,8 @@ public sealed class TaskGroup
         [EnumeratorCancellation] CancellationToken cancellationToken = default
     )
     {
-        await foreach (var page in PagesAsync(cancellationToken).ConfigureAwait(false))
+        var pages = PagesAsync(TimeSpan.MaxValue, cancellationToken);
+        await foreach (var page in pages.ConfigureAwait(false))
         {
             foreach (var member in page.Tasks ?? [])
             {
@@ -110,7 +111,8 @@ public sealed class TaskGroup
                 ["questions_after"] = after,
                 ["subtasks"] = true,
             };
-            var page = await PageAsync(position, wait, cancellationToken).ConfigureAwait(false);
+            var page = await PageAsync(position, wait, TimeSpan.MaxValue, cancellationToken)
+                .ConfigureAwait(false);
             var questions =
                 page.Questions
                 ?? throw Errors.InvalidRequest(
@@ -156,18 +158,15 @@ public sealed class TaskGroup
         CancellationToken cancellationToken = default
     )
     {
-        using var deadline = CancellationTokenSource.CreateLinkedTokenSource(cancellationToken);
-        deadline.CancelAfter(
-            timeout is { } limit ? Clock.Bounded(limit) : Timeout.InfiniteTimeSpan
-        );
-        var (results, count) = (new Dictionary<int, object?>(), 0);
+        var (end, results, count) = (Clock.EndOf(timeout), new Dictionary<int, object?>(), 0);
+        var hasEnded = false;
         try
         {
-            await foreach (var page in PagesAsync(deadline.Token).ConfigureAwait(false))
+            await foreach (var page in PagesAsync(end, cancellationToken).ConfigureAwait(false))
             {
-                count = page.Count;
+                (count, hasEnded) = (page.Count, IsLast(page));
                 var reading = (page.Tasks ?? []).Select(member =>
-                    ResultOfAsync(member, deadline.Token)
+                    ResultOfAsync(member, end, cancellationToken)
                 );
                 foreach (var (index, result) in await Task.WhenAll(reading).ConfigureAwait(false))
                 {
@@ -175,11 +174,13 @@ public sealed class TaskGroup
                 }
             }
         }
-        catch (OperationCanceledException)
-            when (timeout is not null && deadline.IsCancellationRequested)
+        catch (UnavailableException failure) when (failure.Retryable && Clock.Now >= end)
         {
-            cancellationToken.ThrowIfCancellationRequested();
-            throw Errors.Timeout($"not all results, only {results.Count},", timeout.Value);
+            hasEnded = false;
+        }
+        if (!hasEnded)
+        {
+            throw Errors.Timeout($"not all results, only {results.Count},", timeout!.Value);
         }
         var missing = Enumerable.Range(0, count).Count(index => !results.ContainsKey(index));
         return missing == 0
@@ -205,8 +206,12 @@ public sealed class TaskGroup
     /// <summary>The id of the envelope that opens a task of a sealed group.</summary>
     internal static string FirstId(string sealedId, int index) => Head.NewId($"{sealedId}.{index}");
 
-    /// <summary>The tasks in the order of their ends.</summary>
+    private static bool IsLast(GroupReply page) =>
+        page.Ended && (page.Tasks is not [_, ..] || page.Next >= page.Sent);
+
+    /// <summary>The tasks in the order of their ends, until this time of the clock.</summary>
     private async IAsyncEnumerable<GroupReply> PagesAsync(
+        TimeSpan end,
         [EnumeratorCancellation] CancellationToken cancellation
     )
     {
@@ -214,7 +219,7 @@ public sealed class TaskGroup
         GroupReply page;
         do
         {
-            page = await PageAsync(new() { ["after"] = after }, Mq9Task.Wait, cancellation)
+            page = await PageAsync(new() { ["after"] = after }, Mq9Task.Wait, end, cancellation)
                 .ConfigureAwait(false);
             if (page is { Questions: [_, ..], Tasks: [] } && !isQuestionLogged)
             {
@@ -225,22 +230,25 @@ public sealed class TaskGroup
             }
             after = page.Next;
             yield return page;
-        } while (!page.Ended || (page.Tasks is [_, ..] && page.Next < page.Sent));
+        } while (!IsLast(page) && Clock.Now < end);
     }
 
     private Task<GroupReply> PageAsync(
         JsonObject body,
-        TimeSpan wait,
+        TimeSpan waitMax,
+        TimeSpan end,
         CancellationToken cancellation
     )
     {
-        (body["limit"], body["max_wait_ms"]) = (BatchRequestsMax, Wire.Milliseconds(wait));
-        return Backoff.OutlastAsync(
-            () => GetAsync(body, wait, cancellation),
-            _client.Log,
-            $"follow a task group of {_id.Address}",
-            cancellation
-        );
+        var action = $"follow a task group of {_id.Address}";
+        return Backoff.OutlastAsync(AskAsync, _client.Log, action, end, cancellation);
+
+        Task<GroupReply> AskAsync()
+        {
+            var wait = Clock.Min(waitMax, Clock.Until(end));
+            (body["limit"], body["max_wait_ms"]) = (BatchRequestsMax, Wire.Milliseconds(wait));
+            return GetAsync(_client.Until(end), body, wait, cancellation);
+        }
     }
 
     private Mq9Task TaskOf(WireMember member)
@@ -251,14 +259,16 @@ public sealed class TaskGroup
 
     private async Task<(int Index, object? Result)> ResultOfAsync(
         WireMember member,
+        TimeSpan end,
         CancellationToken cancellation
     )
     {
+        TimeSpan? timeout = end == TimeSpan.MaxValue ? null : Clock.Until(end);
         try
         {
             return (
                 member.Index,
-                await TaskOf(member).ResultAsync(null, cancellation).ConfigureAwait(false)
+                await TaskOf(member).ResultAsync(timeout, cancellation).ConfigureAwait(false)
             );
         }
         catch (Mq9Exception failure)
@@ -269,11 +279,12 @@ public sealed class TaskGroup
     }
 
     private Task<GroupReply> GetAsync(
+        Mq9Client client,
         JsonObject body,
         TimeSpan wait,
         CancellationToken cancellation
     ) =>
-        _client.CallAsync(
+        client.CallAsync(
             new("TASKGROUP.GET", body, _id.Address, _id.Name) { Wait = wait },
             WireJson.Default.GroupReply,
             cancellation

@@ -1,4 +1,5 @@
 using System.Buffers;
+using System.Collections.Concurrent;
 using System.Diagnostics.CodeAnalysis;
 using System.Text;
 using System.Text.Encodings.Web;
@@ -55,6 +56,7 @@ internal sealed class Values
     private readonly JsonSerializerOptions _options;
     private readonly bool _hasReflection;
     private readonly JsonSerializerOptions? _given;
+    private readonly ConcurrentDictionary<JsonPropertyInfo, bool> _misspelled = []; // and logged
 
     [UnconditionalSuppressMessage(
         "Trimming",
@@ -94,6 +96,14 @@ internal sealed class Values
 
     /// <summary>The rules for the digests of calls. Their output must never change.</summary>
     public Values ForDigests => field ??= new(_given, isForDigests: true);
+
+    /// <summary>The rules for an answer that no run has read: they refuse typing errors.</summary>
+    public Values ForNewAnswers => field ??= new(_given) { RefusesTypos = true };
+
+    /// <summary>Gets the warnings about keys that the options of the program skip.</summary>
+    public Log? Log { get; init; }
+
+    private bool RefusesTypos { get; init; }
 
     /// <summary>The rules for the results of steps.</summary>
     public StepResults Results =>
@@ -295,9 +305,25 @@ internal sealed class Values
 
     private T Deserialize<T>(JsonElement json)
     {
-        var value = json.Deserialize(TypeInfo<T>())!;
-        ExactNumbers.Check(json, TypeInfo<T>());
+        var contract = TypeInfo<T>();
+        json = new MemberKeys(_options, Takes, RefusesTypos).Align(json, typeof(T));
+        var value = json.Deserialize(contract)!;
+        ExactNumbers.Check(json, contract);
         return value;
+    }
+
+    /// <summary>Whether a member takes a key in another spelling.</summary>
+    /// <remarks>A program with its own options has chosen its names, so it gets a warning.</remarks>
+    private bool Takes(JsonPropertyInfo member, string key)
+    {
+        if (_given is not null && _misspelled.TryAdd(member, true))
+        {
+            Log?.Warning(
+                $"{member.DeclaringType.Name}.{member.Name} keeps its default, because "
+                    + $"ConnectOptions.Json does not accept the key {key} for it"
+            );
+        }
+        return _given is null;
     }
 
     private ReadOnlyMemory<byte> Serialize(object? value, string name)

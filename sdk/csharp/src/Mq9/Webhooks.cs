@@ -1,3 +1,6 @@
+using System.Runtime.CompilerServices;
+using System.Text.Json.Nodes;
+
 namespace Mq9;
 
 /// <summary>A URL that the broker calls when a mailbox has work.</summary>
@@ -16,6 +19,15 @@ public sealed record Webhook(
     string Problem
 )
 {
+    /// <summary>The events for which the broker calls it.</summary>
+    public IReadOnlyList<string> Events { get; init; } = WorkOnly;
+
+    /// <summary>Where the links to questions lead, or an empty text.</summary>
+    public string ConsoleUrl { get; init; } = "";
+
+    /// <summary>One list for all webhooks, because records compare lists by identity.</summary>
+    internal static IReadOnlyList<string> WorkOnly { get; } = ["mailbox.work_waiting"];
+
     /// <summary>
     /// Shows the fields without the secret, because programs write records to their logs.
     /// </summary>
@@ -29,7 +41,9 @@ internal sealed record WireWebhook(
     long Calls,
     long Failures,
     long? LastMs,
-    string? Problem
+    string? Problem,
+    string[]? Events,
+    string? ConsoleUrl
 );
 
 internal sealed record WebhookReply(WireWebhook? Webhook) : Reply;
@@ -44,11 +58,41 @@ public sealed partial class Mq9Client
         string url,
         string? secret = null,
         CancellationToken cancellationToken = default
-    ) =>
-        WebhookAsync(
-            new("WEBHOOK.SET", new() { ["url"] = url, ["secret"] = secret }, mailAddress),
-            cancellationToken
-        );
+    ) => WebhookSetAsync(mailAddress, url, events: null, null, secret, cancellationToken);
+
+    /// <summary>Sets or replaces the webhook of a mailbox, for certain events.</summary>
+    /// <param name="mailAddress">That of the owner.</param>
+    /// <param name="url">What the broker calls.</param>
+    /// <param name="events"><c>mailbox.work_waiting</c>, <c>task.question_asked</c> or both.</param>
+    /// <param name="consoleUrl">A question is announced with a link into this console.</param>
+    /// <param name="secret">Without one, the mailbox keeps its secret, or gets a new one.</param>
+    /// <param name="cancellationToken">Ends the call.</param>
+    [OverloadResolutionPriority(-1)]
+    public async Task<Webhook> WebhookSetAsync(
+        string mailAddress,
+        string url,
+        IReadOnlyList<string>? events,
+        string? consoleUrl = null,
+        string? secret = null,
+        CancellationToken cancellationToken = default
+    )
+    {
+        var body = new JsonObject
+        {
+            ["url"] = url,
+            ["secret"] = secret,
+            ["events"] = events is null ? null : new JsonArray([.. events]),
+            ["console_url"] = consoleUrl,
+        };
+        var webhook = await WebhookAsync(new("WEBHOOK.SET", body, mailAddress), cancellationToken)
+            .ConfigureAwait(false);
+        var isIgnored = events?.Except(webhook.Events).Any() == true; // by an older broker
+        return isIgnored
+            ? throw Errors.Unavailable(
+                "webhooks for questions need the newest release on all brokers"
+            )
+            : webhook;
+    }
 
     /// <summary>The webhook of a mailbox.</summary>
     /// <exception cref="NotFoundException">The mailbox has none.</exception>
@@ -76,6 +120,10 @@ public sealed partial class Mq9Client
             hook.Failures,
             Reply.OptionalTime(hook.LastMs),
             hook.Problem ?? ""
-        );
+        )
+        {
+            Events = hook.Events ?? Webhook.WorkOnly,
+            ConsoleUrl = hook.ConsoleUrl ?? "",
+        };
     }
 }

@@ -324,7 +324,7 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
                 break;
             case RetryLaterException deferral:
                 var later = task.Link.WithinTimeouts(deferral);
-                var reason = isSealed ? name : later.Reason;
+                var reason = isSealed && deferral != task.Release ? name : later.Reason;
                 var delay = later.At is null ? later.Delay : default(TimeSpan?);
                 var release = new AckOptions
                 {

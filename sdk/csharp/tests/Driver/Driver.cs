@@ -152,6 +152,13 @@ internal static class Driver
                 return await Mapping.InvokeAsync(task, correction, cancellation);
             case (Mq9Task task, "retry") when call.Options.Remove("from_step", out var step):
                 return await Mapping.InvokeAsync(task, call with { Args = [step] }, cancellation);
+            case (Mq9Task task, "answer") when call.Options.Remove("on_behalf_of", out var person):
+                var claimed = call with
+                {
+                    Name = "answer_on_behalf_of",
+                    Args = [$"{person}", call.Args[0]?.DeepClone()],
+                };
+                return await Mapping.InvokeAsync(task, claimed, cancellation);
             case (Mq9Task task, "token"):
                 var ttl = Mapping.To<TimeSpan>(call.Options["ttl_s"]);
                 return await task.TokenAsync(

@@ -41,6 +41,7 @@ internal static class Habits
         ReplyTokensDiffer();
         EndedAgents.Run();
         await Simulations.RunAllAsync();
+        await Approvals.RunAllAsync();
         await StoredValues.RunAllAsync();
         await ExactValues.RunAllAsync();
         await ExplicitForms.RunAllAsync();
@@ -320,7 +321,7 @@ internal static class Habits
     }
 
     /// <summary>
-    /// A person can type the answer. One of another type ends the task. A function that catches all is still suspended.
+    /// A person can type the answer. One of another type reopens the question. A function that catches all is still suspended.
     /// </summary>
     private static async Task AnswersAsync(Mq9Client client, string box)
     {
@@ -336,13 +337,19 @@ internal static class Habits
             }
         });
         Equal(await AnswerAsync("true"), true);
-        await FailsAsync<TaskFailedException>(() => AnswerAsync("perhaps"), "wrong type");
+        Equal(await AnswerAsync("perhaps", "true"), true);
 
-        async Task<bool> AnswerAsync(string answer)
+        async Task<bool> AnswerAsync(params string[] answers)
         {
             var task = await client.SubmitAsync(box, Paris);
-            await task.EventsAsync().FirstAsync(each => each.State == TaskState.InputRequired);
-            await task.AnswerAsync(answer);
+            var rest = new Queue<string>(answers);
+            await foreach (var each in task.EventsAsync())
+            {
+                if (each.State == TaskState.InputRequired)
+                {
+                    await task.AnswerAsync(rest.Dequeue());
+                }
+            }
             return await task.ResultAsync<bool>();
         }
     }

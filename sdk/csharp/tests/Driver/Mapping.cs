@@ -207,6 +207,18 @@ internal static class Mapping
                 (BulkResult { Started: null }, "Started")
                 or
                 (Mq9TaskStatus { Routing: null }, "Routing")
+                or
+                (Mq9TaskStatus { Answers: [] }, "Answers")
+                or
+                (TaskStep { Answered: null }, "Answered")
+                or
+                (TaskQuestion { Approvers: [] }, "Approvers")
+                or
+                (TaskQuestion { Refusal: "" }, "Refusal")
+                or
+                (Webhook { Events: ["mailbox.work_waiting"] }, "Events")
+                or
+                (Webhook { ConsoleUrl: "" }, "ConsoleUrl")
         )
         {
             return [];

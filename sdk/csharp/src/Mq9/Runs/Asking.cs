@@ -16,7 +16,7 @@ internal sealed class Asking<T>(Run run, object? value, AskOptions options)
 {
     private const long RefMax = 1L << 48; // JSON keeps such a number exactly in every language
 
-    private readonly JsonObject? _rules = run.Link.HasTask
+    private JsonObject? _rules = run.Link.HasTask
         ? options.ForBroker(run.Link.Client.Values, run.Link.IsSealed)
         : throw new TaskFailedException(
             "nobody can answer, because the message was not sent with SubmitAsync"
@@ -25,6 +25,8 @@ internal sealed class Asking<T>(Run run, object? value, AskOptions options)
     private readonly JsonElement _question = run.Link.Client.Values.ToJson(value, "question");
 
     private Values Values => run.Link.Client.Values;
+
+    private Answers<T> Answers => field ??= new(Values, options, _question);
 
     private TaskSnapshot Snapshot => run.Owner.Stored;
 
@@ -45,11 +47,18 @@ internal sealed class Asking<T>(Run run, object? value, AskOptions options)
                 ?? await run.PerformAsync(NewCall(), OutcomeAsync, cancellation)
                     .ConfigureAwait(false);
 
-            // Release 0.6 has stored no verdict. After a rejection, the caller is asked again.
+            // Release 0.6 has stored no verdict, and 0.10 none for an answer of the wrong type.
             if (answer.Fits ?? options.Accepts(Values, answer))
             {
-                return Converted(answer);
+                var result = Answers.Converted(answer);
+                var record = Answered.From(answer.Answered) ?? new("", null, "", answer.Default);
+                run.Owner.OnAnswered(options.Name, record);
+                return result;
             }
+
+            // The reason would show a sealed answer to the broker.
+            var refusal = run.Link.IsSealed ? Answers<T>.Unfit : Answers.RefusalOf(answer);
+            (_rules ??= [])["refusal"] = Wire.Reason(refusal);
         }
     }
 
@@ -69,7 +78,7 @@ internal sealed class Asking<T>(Run run, object? value, AskOptions options)
         if (!opened.IsNew)
         {
             var stored = await opened.ValueAsync().ConfigureAwait(false);
-            return stored.Fits == true && ProblemOf(stored) is { } problem
+            return stored.Fits == true && Answers.ProblemOf(stored) is { } problem
                 ? await opened.PauseForTypeAsync<RowValue>(problem).ConfigureAwait(false)
                 : stored;
         }
@@ -99,20 +108,22 @@ internal sealed class Asking<T>(Run run, object? value, AskOptions options)
         {
             return answer;
         }
-        var isConvertible = ProblemOf(answer) is null;
+        if (asked.IsUnread && !answer.Default)
+        {
+            return Answers.Judged(answer);
+        }
+        var isConvertible = Answers.ProblemOf(answer) is null;
+
+        // A default is never refused, or the question would reopen for ever. One of the wrong type
+        // has no verdict, so that each run gets the error of its conversion.
+        if (answer.Default)
+        {
+            return answer with { Fits = isConvertible ? true : null };
+        }
 
         // Release 0.7 has marked no rejection in a snapshot, but has asked the question again.
-        if (!asked.IsUnread && !asked.IsRepeated && !answer.Default)
-        {
-            return answer with { Fits = isConvertible };
-        }
-        if (!options.Accepts(Values, answer))
-        {
-            return answer with { Fits = false };
-        }
-
-        // An allowed answer of the wrong type has no verdict: each run gets the error of Converted.
-        return answer with { Fits = isConvertible ? true : null };
+        var isAllowed = !asked.IsRepeated || options.Accepts(Values, answer);
+        return answer with { Fits = isAllowed && isConvertible };
     }
 
     private Asked? TakeAnswer(Call call)
@@ -162,40 +173,6 @@ internal sealed class Asking<T>(Run run, object? value, AskOptions options)
         return asksAgain ? null : Judged(asked);
 
         static string InputOf(Row row) => row.Label.Key.Split('.')[0];
-    }
-
-    /// <summary>Why an answer cannot become a value of the present type, if it cannot.</summary>
-    private string? ProblemOf(RowValue answer)
-    {
-        try
-        {
-            Converted(answer);
-            return null;
-        }
-        catch (TaskFailedException invalid)
-        {
-            return invalid.Reason;
-        }
-    }
-
-    /// <summary>Another run would get the same answer, so an answer of the wrong type ends the task.</summary>
-    private T Converted(RowValue answer)
-    {
-        var isBoolean = typeof(T) == typeof(bool) || typeof(T) == typeof(bool?);
-        if (isBoolean && !answer.Bytes && Consent.In(answer.Result) is { } isYes)
-        {
-            return (T)(object)isYes;
-        }
-        try
-        {
-            return Values.Convert<T>(answer.ToResult());
-        }
-        catch (JsonException failure)
-        {
-            throw new TaskFailedException(
-                $"the answer to {_question.GetRawText()} has the wrong type: {failure.Message}"
-            );
-        }
     }
 
     private async Task<RowValue> EndRunAsync(OpenCall opened)

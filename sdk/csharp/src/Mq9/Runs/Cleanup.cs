@@ -107,7 +107,7 @@ internal sealed class Cleanup : IEnding
         {
             var body = new JsonObject { ["fence"] = lease.Fence, ["stopping"] = isStopping };
             body["ack_wait_ms"] = Wire.Milliseconds(lease.Length);
-            return run.Link.Client.CallAsync(
+            return run.Link.Place.Client.CallAsync(
                 new("TASK.UPDATE", body, lease.MailAddress, run.Link.Name),
                 CancellationToken.None
             );

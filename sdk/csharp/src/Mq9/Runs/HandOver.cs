@@ -6,6 +6,8 @@ namespace Mq9.Runs;
 /// <summary>Gives a task back to the broker, with what it waits for. Or it is paused, or goes to another worker.</summary>
 internal sealed class HandOver(RunningTask task, TaskSnapshot snapshot) : IEnding
 {
+    private static readonly TimeSpan UpgradePause = TimeSpan.FromSeconds(30);
+
     public async Task HandOverAsync(Wait[] waits)
     {
         var run = task.OwnRun;
@@ -22,6 +24,16 @@ internal sealed class HandOver(RunningTask task, TaskSnapshot snapshot) : IEndin
         if (run.Waits.IsUrgent)
         {
             run.Ending.Release = new(TimeSpan.Zero, "its worker shuts down");
+            return;
+        }
+
+        // An older broker would ignore the approvers, and let anybody answer.
+        var hasApprovers = Wait.FirstQuestion(waits)?.Question?.Rules?["approvers"] is not null;
+        if (hasApprovers && !await task.Link.EnforcesApproversAsync().ConfigureAwait(false))
+        {
+            const string Reason = "questions with approvers need the newest release on all brokers";
+            task.Link.Client.Log.Warning($"a task of {task.Link.Address} waits: {Reason}");
+            run.Ending.Release = new(UpgradePause, Reason);
             return;
         }
         await SuspendAsync(run, waits).ConfigureAwait(false);

@@ -119,6 +119,9 @@ internal sealed record RowValue
     /// <summary>The verdict of the first run that has read this answer.</summary>
     public bool? Fits { get; set; }
 
+    /// <summary>The JSON of <see cref="Mq9.Answered.Header"/>, if the answer had one.</summary>
+    public JsonElement? Answered { get; set; }
+
     /// <summary>The position of the item whose error has stopped a fan-out.</summary>
     public int? Item { get; set; }
 

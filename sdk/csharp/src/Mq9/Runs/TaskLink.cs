@@ -70,11 +70,16 @@ internal sealed record RunReply(
     string? MailAddress,
     int? Journal,
     bool? Successor,
-    bool DeliveryPaused
+    bool DeliveryPaused,
+    WireAnswered[]? Answers
 ) : Reply;
 
 /// <summary>The requests of one run about its task, with the fencing token. Their values are sealed if the task is.</summary>
-/// <remarks>While the broker is not available, all methods wait and retry. They give up only when the lease has ended.</remarks>
+/// <remarks>
+/// While the broker is not available, all methods wait and retry. They give up only when the lease
+/// has ended. The other requests of the run, such as those for subtasks and files, use
+/// <see cref="Client"/>, which waits out an outage too.
+/// </remarks>
 internal sealed class TaskLink(IWorkplace place, Message message)
 {
     private const int ReferenceBytes = 1024; // a smaller snapshot gains nothing as an object
@@ -89,7 +94,7 @@ internal sealed class TaskLink(IWorkplace place, Message message)
 
     public IWorkplace Place => place;
 
-    public Mq9Client Client => place.Client;
+    public Mq9Client Client => field ??= HasTask ? place.Client.ForRun(this) : place.Client;
 
     /// <summary>The message that the broker has delivered: the first one, or an answer.</summary>
     public Message Current { get; } = message;
@@ -138,6 +143,23 @@ internal sealed class TaskLink(IWorkplace place, Message message)
 
     /// <summary>Cancels the token of the function. Its callbacks belong to the program, so they run on another thread.</summary>
     public void Stop() => _ = _stop.CancelAsync();
+
+    /// <summary>Returns if a request may begin again after an outage.</summary>
+    /// <remarks>
+    /// The function must never take an outage for an outcome, so it is stopped if the client has
+    /// given up.
+    /// </remarks>
+    public void OnOutage(UnavailableException outage)
+    {
+        if (!outage.Retryable)
+        {
+            Stop();
+        }
+        if (Stopping.IsCancellationRequested)
+        {
+            throw new OperationCanceledException("The function must stop.", outage, Stopping);
+        }
+    }
 
     /// <summary>Another task needs the place of this one. A new worker begins, and the old one ends with the run.</summary>
     public void GiveUpPlace()
@@ -392,6 +414,15 @@ internal sealed class TaskLink(IWorkplace place, Message message)
                 ),
             cancellation
         );
+
+    /// <summary>Whether all brokers check who answers a question.</summary>
+    public async Task<bool> EnforcesApproversAsync()
+    {
+        var command = new Command("TASK.GET", Answered.Probe());
+        var reply = await ReadAsync(command, Name, RunJson.Default.RunReply, Stopping)
+            .ConfigureAwait(false);
+        return reply.Answers is not null;
+    }
 
     /// <summary>Whether other tasks wait for a worker, and whether the subtasks are blocked. Null after an error.</summary>
     public async Task<RunReply?> ReadQueueAsync()

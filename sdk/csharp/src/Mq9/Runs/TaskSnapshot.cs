@@ -1,3 +1,4 @@
+using System.Text;
 using System.Text.Json;
 using System.Text.Json.Nodes;
 using Mq9.Sealing;
@@ -29,7 +30,8 @@ internal sealed record Marks(
     bool Saved = false,
     long Call = 0,
     bool Unread = false,
-    bool Unfit = false
+    bool Unfit = false,
+    JsonElement? Answered = null
 );
 
 /// <summary>A question of the task. Its row has a value if it has an answer.</summary>
@@ -103,6 +105,7 @@ internal sealed class Asked(JsonElement question, Row row)
             Call = Call,
             Unread = IsUnread,
             Unfit = Row.Value is { Fits: false },
+            Answered = Row.Value?.Answered,
         };
 }
 
@@ -236,6 +239,7 @@ internal sealed class TaskSnapshot(TaskLink link)
                 Bytes = remark == Asked.Base64,
                 Default = remark == Asked.Default,
                 Fits = marks.Unfit ? false : null,
+                Answered = marks.Answered,
             }
             : null;
         var row = new Row(Kind.Answer, call)
@@ -346,6 +350,9 @@ internal sealed class TaskSnapshot(TaskLink link)
         open.TimeMs = link.Current.CreateTime.ToUnixTimeMilliseconds();
         open.Row.Value = RowValue.Of(Values.Default, answer, "answer");
         open.Row.Value.Default = !link.IsSealed && link.Current.Headers.ContainsKey(DefaultHeader);
+        var header = link.Current.Headers.GetValueOrDefault(Mq9.Answered.Header, "");
+        var origin = Values.TryParse(Encoding.UTF8.GetBytes(header));
+        open.Row.Value.Answered = Mq9.Answered.From(origin) is null ? null : origin;
     }
 
     /// <summary>Opens the snapshot of a sealed task, and returns the id of its first message.</summary>

@@ -49,7 +49,12 @@ internal sealed record WaitFields(
     int SignalsAfter
 );
 
-internal sealed record AskFields(long TimeoutMs, JsonElement Default);
+internal sealed record AskFields(
+    long TimeoutMs,
+    JsonElement Default,
+    string[]? Approvers = null,
+    string? Refusal = null
+);
 
 /// <summary>What the broker knows of a task.</summary>
 internal sealed class SimulatedTask(string name)
@@ -67,8 +72,8 @@ internal sealed class SimulatedTask(string name)
 
     public RequestBody? LastUpdate { get; set; }
 
-    /// <summary>The value of the message for the next run, and a header that the broker adds.</summary>
-    public (object? Value, string? Header)? Next { get; set; }
+    /// <summary>The value of the message for the next run, and the headers that the broker adds.</summary>
+    public (object? Value, Dictionary<string, string> Headers)? Next { get; set; }
 
     public List<TaskStep> Steps() => [.. TaskStep.AllIn(Rows)];
 }
@@ -160,12 +165,11 @@ internal sealed class SimulatedBroker : IWorkplace
 
     public Message Deliver(SimulatedTask task)
     {
-        var (value, header) = task.Next ?? (_payload, null);
-        Dictionary<string, string> headers =
-            task == Main ? [] : new() { [Cleanup.Header] = Main.Name };
-        if (header is not null)
+        var (value, added) = task.Next ?? (_payload, []);
+        Dictionary<string, string> headers = new(added);
+        if (task != Main)
         {
-            headers[header] = "true";
+            headers[Cleanup.Header] = Main.Name;
         }
         return new()
         {
@@ -194,13 +198,16 @@ internal sealed class SimulatedBroker : IWorkplace
         }
         if (waitEndMs == Never)
         {
+            var refusal = update.Ask?.Refusal is { } reason
+                ? $" (the previous one was refused: {reason})"
+                : "";
             _missing = isAsking
-                ? $"answer to {update.Event}"
+                ? $"answer to {update.Event}{refusal}"
                 : $"signal {string.Join(" or ", update.Wait?.Signals ?? [])}";
             CheckScript();
         }
         Advance(waitEndMs - NowMs);
-        task.Next = (_payload, TaskSnapshot.ContinuedHeader);
+        task.Next = (_payload, new() { [TaskSnapshot.ContinuedHeader] = "true" });
     }
 
     private IEnumerable<WireSignal> InOrderOfArrival(Dictionary<string, object?[]> script)
@@ -262,11 +269,17 @@ internal sealed class SimulatedBroker : IWorkplace
         Advance(endMs - NowMs);
         if (endMs == answer.DueMs)
         {
-            task.Next = (answer.Value, null);
+            var given = answer.Value as AnswerBy ?? new("", answer.Value);
+            var record = new WireAnswered(given.User, NowMs, given.OnBehalfOf, Default: false);
+            task.Next = given.MayAnswer(rules.Approvers)
+                ? (given.Value, HeadersOf(record))
+                : throw new ScriptException($"{given.User} is no approver of {update.Event}.");
         }
         else if (hasDefault)
         {
-            task.Next = (Values.FromJson(rules.Default), TaskSnapshot.DefaultHeader);
+            var headers = HeadersOf(new(null, NowMs, null, Default: true));
+            headers[TaskSnapshot.DefaultHeader] = "true";
+            task.Next = (Values.FromJson(rules.Default), headers);
         }
         else
         {
@@ -274,6 +287,12 @@ internal sealed class SimulatedBroker : IWorkplace
         }
         return true;
     }
+
+    private static Dictionary<string, string> HeadersOf(WireAnswered record) =>
+        new()
+        {
+            [Answered.Header] = JsonSerializer.Serialize(record, RunJson.Default.WireAnswered),
+        };
 
     private (object? Value, long DueMs) NextAnswer(string name, string wording)
     {
@@ -376,7 +395,12 @@ internal sealed class SimulatedBroker : IWorkplace
                     ["state"] = Words.Of(TaskState.Completed),
                     ["result"] = Wire.Raw(JsonOf(result)),
                 },
-            "GET" => new() { ["snapshot"] = Wire.Raw(task.Snapshot), ["steps"] = task.Rows.Count },
+            "GET" => new()
+            {
+                ["snapshot"] = Wire.Raw(task.Snapshot),
+                ["steps"] = task.Rows.Count,
+                ["answers"] = new JsonArray(),
+            },
             _ => new() { ["ended"] = true }, // live output has no reader, and subtasks have none
         };
     }

@@ -17,6 +17,27 @@ public sealed record After(TimeSpan Delay, object? Value)
     internal static After Of(object? scripted) => scripted as After ?? new(TimeSpan.Zero, scripted);
 }
 
+/// <summary>An answer of a certain user, whom <see cref="RunningTask.LastAnswer"/> names.</summary>
+/// <remarks>
+/// The approvers of the question must include the user or one of the groups. Any other answer comes
+/// from an approver without a name.
+/// </remarks>
+/// <param name="User">Who answers.</param>
+/// <param name="Value">The answer.</param>
+public sealed record AnswerBy(string User, object? Value)
+{
+    /// <summary>The groups of the user, without <c>group:</c>.</summary>
+    public IReadOnlyList<string> Groups { get; init; } = [];
+
+    /// <summary>The person for whom the user answers.</summary>
+    public string? OnBehalfOf { get; init; }
+
+    internal bool MayAnswer(string[]? approvers) =>
+        User is ""
+        || approvers is null
+        || Groups.Select(group => $"group:{group}").Append(User).Any(approvers.Contains);
+}
+
 /// <summary>What has happened to the task of a <see cref="Simulation"/>.</summary>
 public sealed class SimulationOutcome
 {
@@ -75,7 +96,10 @@ public sealed partial record Simulation
     private const int RunsMax = 10_000; // a function with more probably never ends
 
     /// <summary>The answers to the questions with this name, or else with this text, in order.</summary>
-    /// <remarks>A further question gets its default. An <see cref="After"/> comes late.</remarks>
+    /// <remarks>
+    /// A further question gets its default. An <see cref="After"/> comes late, and an
+    /// <see cref="AnswerBy"/> names its user.
+    /// </remarks>
     public Dictionary<string, object?[]> Answers { get; init; } = [];
 
     /// <summary>The results of the subtasks for this address or description, in order. The last one repeats.</summary>

@@ -1,0 +1,160 @@
+using System.Text.Json;
+using System.Text.Json.Serialization.Metadata;
+
+namespace Mq9;
+
+/// <summary>Compares the keys in JSON with the members of its declared type.</summary>
+/// <remarks>
+/// The serializer skips an unknown key, and leaves a missing member at its default. Both together
+/// are often one field in two spellings, such as <c>unit_price</c> and <c>UnitPrice</c>.
+/// </remarks>
+/// <param name="options">Describe the types.</param>
+/// <param name="takes">
+/// Decides whether a missing member takes a key that differs only in case or underscores.
+/// </param>
+/// <param name="refusesTypos">
+/// An unknown key beside a missing member is an error, and so is a number that no constant has.
+/// </param>
+internal sealed class MemberKeys(
+    JsonSerializerOptions options,
+    Func<JsonPropertyInfo, string, bool> takes,
+    bool refusesTypos
+)
+{
+    private readonly StringComparer _comparer = options.PropertyNameCaseInsensitive
+        ? StringComparer.OrdinalIgnoreCase
+        : StringComparer.Ordinal;
+
+    /// <summary>The JSON with the keys that the serializer reads.</summary>
+    /// <exception cref="JsonException">With the path of a typing error.</exception>
+    public JsonElement Align(JsonElement json, Type type) =>
+        Changed(json, type, "$") is { } text ? JsonElement.Parse(text, Values.Reading) : json;
+
+    private static bool IsSimilar(string key, string name) =>
+        key.Replace("_", "").Equals(name.Replace("_", ""), StringComparison.OrdinalIgnoreCase);
+
+    private static bool IsRead(JsonPropertyInfo member) =>
+        member.Set is not null || member.AssociatedParameter is not null;
+
+    private static JsonException Typo(string problem, string path) =>
+        new($"{problem}. Path: {path}", path, null, null);
+
+    /// <summary>Returns the new JSON, or null if it stays as it is.</summary>
+    private string? Changed(JsonElement json, Type type, string path)
+    {
+        type = Nullable.GetUnderlyingType(type) ?? type;
+        if (!options.TryGetTypeInfo(type, out var contract))
+        {
+            return null;
+        }
+        if (refusesTypos && type.IsEnum)
+        {
+            CheckConstant(json, contract, path);
+        }
+        return (json.ValueKind, contract.Kind) switch
+        {
+            (JsonValueKind.Array, JsonTypeInfoKind.Enumerable) => JsonEdits.WithItems(
+                json,
+                (item, index) =>
+                    NeedsVisit(item) ? Changed(item, contract.ElementType!, $"{path}[{index}]") : null
+            ),
+            (JsonValueKind.Object, JsonTypeInfoKind.Dictionary) => JsonEdits.WithFields(
+                json,
+                (key, value) => (key, ChangedField(key, value, contract.ElementType, path))
+            ),
+            (JsonValueKind.Object, JsonTypeInfoKind.Object) => ChangedObject(json, contract, path),
+            _ => null,
+        };
+    }
+
+    private bool NeedsVisit(JsonElement json) => refusesTypos || JsonEdits.IsContainer(json);
+
+    private string? ChangedField(string key, JsonElement value, Type? type, string path) =>
+        type is not null && NeedsVisit(value) ? Changed(value, type, $"{path}.{key}") : null;
+
+    private static void CheckConstant(JsonElement json, JsonTypeInfo contract, string path)
+    {
+        // Only a number without a name is printed as a number.
+        var isNumber = long.TryParse($"{json}", out var number);
+        if (isNumber && long.TryParse($"{Enum.ToObject(contract.Type, number)}", out _))
+        {
+            throw Typo($"{json} is no constant of {contract.Type.Name}", path);
+        }
+    }
+
+    private string? ChangedObject(JsonElement json, JsonTypeInfo declared, string path)
+    {
+        var contract = DerivedContract(json, declared) ?? declared;
+        var members = new Dictionary<string, JsonPropertyInfo>(_comparer);
+        foreach (var member in contract.Properties.Where(each => !each.IsExtensionData))
+        {
+            members.TryAdd(member.Name, member);
+        }
+        var keys = json.EnumerateObject().Select(each => each.Name).ToList();
+        var discriminator = declared.PolymorphismOptions?.TypeDiscriminatorPropertyName;
+        var usesAllKeys = contract.Properties.Any(each => each.IsExtensionData);
+        var unknown = keys.FindAll(key =>
+            !usesAllKeys && !members.ContainsKey(key) && key != discriminator && key is not ['$', ..]
+        );
+        var renamed = unknown is [] ? [] : Renamed(contract, keys, unknown, path);
+        return JsonEdits.WithFields(
+            json,
+            (key, value) =>
+            {
+                var name = renamed.GetValueOrDefault(key, key);
+                var member = members.GetValueOrDefault(name);
+                var type = member is { CustomConverter: null } ? member.PropertyType : null;
+                return (name, ChangedField(name, value, type, path));
+            }
+        );
+    }
+
+    /// <summary>The names of the missing members that take unknown keys, by these keys.</summary>
+    private Dictionary<string, string> Renamed(
+        JsonTypeInfo contract,
+        List<string> keys,
+        List<string> unknown,
+        string path
+    )
+    {
+        Dictionary<string, string> renamed = [];
+        List<string> missing = [];
+        var given = keys.ToHashSet(_comparer);
+        foreach (var member in contract.Properties.Where(each => !given.Contains(each.Name)))
+        {
+            if (!IsRead(member))
+            {
+                continue;
+            }
+            if (unknown.Find(key => IsSimilar(key, member.Name)) is { } key && takes(member, key))
+            {
+                renamed[key] = member.Name;
+                unknown.Remove(key);
+                continue;
+            }
+            missing.Add(member.Name);
+        }
+        if (refusesTypos && unknown is [_, ..] && missing is [_, ..])
+        {
+            var (fields, others) = (string.Join(", ", missing), string.Join(", ", unknown));
+            throw Typo($"The field {fields} is missing, and the key {others} is unknown", path);
+        }
+        return renamed;
+    }
+
+    /// <summary>The contract of the derived type that the JSON names, if it names one.</summary>
+    private JsonTypeInfo? DerivedContract(JsonElement json, JsonTypeInfo declared)
+    {
+        if (
+            declared.PolymorphismOptions is not { } union
+            || !json.TryGetProperty(union.TypeDiscriminatorPropertyName, out var name)
+        )
+        {
+            return null;
+        }
+        return union
+            .DerivedTypes.Where(each => $"{each.TypeDiscriminator}" == $"{name}")
+            .Select(each => options.GetTypeInfo(each.DerivedType))
+            .FirstOrDefault();
+    }
+}
