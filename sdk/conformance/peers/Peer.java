@@ -41,7 +41,6 @@ class Peer {
     }
 
     public static void main(String[] args) throws Exception {
-        System.setProperty("mq9.strictEnums", "true"); // a text such as "yes" is no boolean
         Client client = Mq9.connect();
         serve(client, "any", Object.class);
         serve(client, "order", Order.class).join();

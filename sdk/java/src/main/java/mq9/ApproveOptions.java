@@ -6,6 +6,7 @@ import java.time.Duration;
 public final class ApproveOptions {
     String name; // or null
     Duration timeout; // or null
+    String[] approvers; // or null
 
     /**
      * Names the question. The run then stores steps. Changed words are asked again, but pause the
@@ -13,6 +14,12 @@ public final class ApproveOptions {
      */
     public ApproveOptions name(String text) {
         name = text;
+        return this;
+    }
+
+    /** Only these users and groups may answer: see {@link AskOptions#approvers}. */
+    public ApproveOptions approvers(String... names) {
+        approvers = names.clone();
         return this;
     }
 

@@ -51,6 +51,14 @@ public final class AskOptions extends Options<AskOptions> {
         return set("type", name);
     }
 
+    /**
+     * Only these users, and the members of groups such as {@code group:finance}, may answer. The
+     * broker refuses everybody else, also the caller.
+     */
+    public AskOptions approvers(String... names) {
+        return setAlsoEmpty("approvers", List.of(names));
+    }
+
     /** After this time, the answer is the default. Without a default, the task fails then. */
     public AskOptions timeout(Duration time) {
         return set("timeout_ms", Wire.millis(time));
@@ -76,14 +84,18 @@ public final class AskOptions extends Options<AskOptions> {
         return copy.name(name);
     }
 
-    /** What the broker gets. Of a sealed task, it may know only the time. */
+    /** What the broker gets. Of a sealed task, it may know only the time and the approvers. */
     Map<String, Object> forBroker(boolean isSealed) {
         if (fields.containsKey("default") && (isSealed || !fields.containsKey("timeout_ms"))) {
             throw Mq9Exception.invalidRequest(
                     "a default answer needs a timeout, and a task that is not sealed");
         }
+        if (List.of().equals(fields.get("approvers"))) {
+            throw Mq9Exception.invalidRequest("`approvers` needs at least one user or group");
+        }
         Map<String, Object> shown = new LinkedHashMap<>(fields);
-        shown.keySet().removeIf(name -> isSealed && !name.equals("timeout_ms"));
+        shown.keySet()
+                .removeIf(name -> isSealed && !List.of("timeout_ms", "approvers").contains(name));
         return shown;
     }
 

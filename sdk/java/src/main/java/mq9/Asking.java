@@ -26,13 +26,16 @@ final class Asking {
     private final Run run;
     private final Snapshot snapshot;
     private final Object question;
-    private final Type type;
+    private final Answers answers;
     private final AskOptions options;
     private final Map<String, Object> rules;
     private final byte[] input;
 
     /** The labels of the question in a snapshot, as this release and as release 0.9 write it. */
     private final List<Row.Label> unnamed;
+
+    /** After the latest answer, an earlier run has continued without asking again. */
+    private boolean hasGoneOn;
 
     Asking(Run run, Object given, Type type, AskOptions options) {
         if (!run.link.hasTask()) {
@@ -44,7 +47,7 @@ final class Asking {
         this.question = Json.parse(Json.tree(given, "question").toString());
         Object digested = Json.parseDigested(Json.digestedText(given, "question"));
         this.input = CallNames.input(digested);
-        this.type = type;
+        this.answers = new Answers(type, options, run.link.isSealed());
         this.options = options;
         this.unnamed =
                 List.of(
@@ -62,11 +65,36 @@ final class Asking {
             Fields saved = savedAnswer();
             Fields value = saved == null ? run.perform(newCall(), this::outcome) : saved;
             boolean isAccepted =
-                    value.has(Snapshot.FITS) ? value.flag(Snapshot.FITS) : isAllowed(value);
-            if (isAccepted || (isAllowed(value) && conversionProblem(value) != null)) {
-                return converted(value); // fails if only the class rejects the answer
+                    value.has(Snapshot.FITS) ? value.flag(Snapshot.FITS) : answers.isAllowed(value);
+            if (isAccepted || hasThrown(value)) {
+                T answer = answers.converted(value);
+                run.task.onAnswered(options.name, Answered.ofAnswer(value));
+                return answer;
             }
+            rules.put("refusal", Wire.shortReason(answers.refusalOf(value)));
         }
+    }
+
+    /**
+     * Whether the function gets an error for this rejected answer. A default is never refused, or
+     * the question would reopen for ever. Release 0.10 has thrown an error for any answer of the
+     * wrong type, and a function that has caught it must take the same path in a replay.
+     */
+    private boolean hasThrown(Fields value) {
+        boolean isOfEarlierRelease = hasGoneOn && !value.has(Answered.FIELD);
+        return (value.flag("default") || isOfEarlierRelease)
+                && answers.isAllowed(value)
+                && answers.conversionProblem(value) != null;
+    }
+
+    /** Whether the journal continues after this call, without the same question. */
+    private static boolean continuesWithout(Replay replay, Recorded asked) {
+        return replay.isBehind()
+                && replay.journal.records.stream()
+                        .noneMatch(
+                                each ->
+                                        each.began.id > asked.began.id
+                                                && each.input().equals(asked.input()));
     }
 
     private Call newCall() {
@@ -85,7 +113,11 @@ final class Asking {
     private Fields outcome(OpenCall opened) {
         if (!opened.isNew) {
             Fields value = opened.value();
-            String problem = value.flag(Snapshot.FITS) ? conversionProblem(value) : null;
+            hasGoneOn =
+                    !value.flag(Snapshot.FITS)
+                            && run.dispatcher.with(
+                                    replay -> continuesWithout(replay, opened.call.record));
+            String problem = value.flag(Snapshot.FITS) ? answers.conversionProblem(value) : null;
             return problem == null ? value : opened.pauseForType(problem);
         }
         opened.beginNewWork();
@@ -108,12 +140,16 @@ final class Asking {
     /** The value of an answer from the snapshot, with its verdict. */
     private Map<String, Object> judged(Asked asked) {
         Fields value = new Fields(asked.row.value);
+        hasGoneOn = asked.isUnfit() && !asked.isRepeated;
+        if (asked.isUnread && !asked.isUnfit()) {
+            asked.isUnread = false;
+            return answers.judged(value);
+        }
         // Release 0.7 has marked no rejection in a snapshot, but has asked the question again.
-        boolean needsVerdict = asked.isUnread || asked.isRepeated;
         boolean fits =
                 !asked.isUnfit()
-                        && (!needsVerdict || isAllowed(value))
-                        && conversionProblem(value) == null;
+                        && (!asked.isRepeated || answers.isAllowed(value))
+                        && answers.conversionProblem(value) == null;
         asked.isUnread = false;
         Map<String, Object> judged = new HashMap<>(value.map());
         judged.put(Snapshot.FITS, fits);
@@ -177,36 +213,6 @@ final class Asking {
 
     private static String inputOf(Row row) {
         return row.label.key().split("\\.", -1)[0];
-    }
-
-    private boolean isAllowed(Fields value) {
-        return value.flag("default") || options.accepts(Row.resultIn(value));
-    }
-
-    /** Returns why the answer cannot become a value of the type, or null if it can. */
-    private String conversionProblem(Fields value) {
-        try {
-            converted(value);
-            return null;
-        } catch (TaskFailed invalid) {
-            return invalid.text();
-        }
-    }
-
-    /** Another run would get the same answer, so one of the wrong type ends the task. */
-    private <T> T converted(Fields value) {
-        Object answer = Row.resultIn(value);
-        if ((type == Boolean.class || type == boolean.class) && !isAllowed(value)) {
-            answer = Consent.in(answer); // a release has changed the type
-            if (answer == null) {
-                throw new TaskFailed("invalid answer: it is neither a yes nor a no");
-            }
-        }
-        try {
-            return Json.as(answer, type, run.link.isSealed());
-        } catch (Mq9Exception.RequestError invalid) {
-            throw new TaskFailed("invalid answer: " + invalid.text());
-        }
     }
 
     /** Ends the run. */

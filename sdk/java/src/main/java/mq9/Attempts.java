@@ -17,7 +17,8 @@ import java.util.function.Supplier;
  * broker cannot answer at the moment. Retries are safe: SEND has an mq9-msg-id, and repeating
  * another command changes nothing.
  *
- * <p>The deadline moves by the time for which the link is congested: see {@link LinkWatcher}.
+ * <p>The deadline moves by the time for which the link is congested: see {@link LinkWatcher}. For a
+ * request of a run, it begins again as long as the run lasts.
  */
 final class Attempts {
     /** The deadline has passed during an attempt. */
@@ -38,7 +39,11 @@ final class Attempts {
     private final Connection connection;
     private final Duration timeout;
     private final long startNs = System.nanoTime();
-    private final long congestedAtStartNs;
+    private long countedFromNs = startNs; // the deadline
+    private long congestedAtStartNs;
+
+    /** The run whose request this is, or null. */
+    TaskLink owner;
 
     /** Attempts that were sent and got no response: the caller cannot know their effect. */
     int responsesLost;
@@ -71,7 +76,7 @@ final class Attempts {
 
     private Duration remaining() {
         long congestedNs = connection.congestedNs.get() - congestedAtStartNs;
-        long usedNs = Math.max(0, System.nanoTime() - startNs - congestedNs);
+        long usedNs = Math.max(0, System.nanoTime() - countedFromNs - congestedNs);
         return Duration.ofNanos(Math.max(0, timeout.toNanos() - usedNs));
     }
 
@@ -96,6 +101,22 @@ final class Attempts {
      * otherwise the error that prevented the request.
      */
     <T> T run(Supplier<T> attempt) {
+        while (true) {
+            try {
+                return runUntilDeadline(attempt);
+            } catch (Mq9Exception.UnavailableError outage) {
+                if (owner == null || !owner.outlasts(outage)) {
+                    throw outage;
+                }
+                responsesLost += outage instanceof Mq9Exception.RequestTimeout ? 1 : 0;
+                isRetry = true;
+                countedFromNs = System.nanoTime();
+                congestedAtStartNs = connection.congestedNs.get();
+            }
+        }
+    }
+
+    private <T> T runUntilDeadline(Supplier<T> attempt) {
         Backoff pauses = new Backoff();
         while (true) {
             Mq9Exception failure;
@@ -152,6 +173,15 @@ final class Attempts {
             }
         }
         blockedBy = null;
+    }
+
+    /** Whether this work ends before the deadline, with or without an error. */
+    boolean endsInTime(CompletableFuture<?> work) {
+        try {
+            return await(work.handle((result, failure) -> true));
+        } catch (Expired expired) {
+            return false;
+        }
     }
 
     /** Waits for a reply. */

@@ -28,6 +28,10 @@ import java.util.function.Supplier;
  */
 public class Commands {
     static final int FETCH_MESSAGES = 100;
+
+    /** After the limit of a call, its last request has this time for the reply. */
+    static final Duration LAST_REPLY = Duration.ofMillis(1500);
+
     static final Duration FETCH_WAIT = Duration.ofMillis(500);
 
     private static final int ACK_IDS_MAX = 1000; // in one request
@@ -61,6 +65,8 @@ public class Commands {
     final Sealer sealer;
     final Names names;
     private final AckIds ackIds;
+    private final TaskLink owner; // the run whose requests these are, or null
+    private final Long limitNs; // when the call of the program ends, or null
 
     Commands(
             Connection connection,
@@ -77,9 +83,11 @@ public class Commands {
         this.sealer = sealer;
         this.names = new Names(this, null);
         this.ackIds = new AckIds();
+        this.owner = null;
+        this.limitNs = null;
     }
 
-    private Commands(Commands other, Duration timeout) {
+    private Commands(Commands other, Duration timeout, TaskLink owner, Long limitNs) {
         this.connection = other.connection;
         this.timeout = timeout;
         this.ids = other.ids;
@@ -88,18 +96,40 @@ public class Commands {
         this.sealer = other.sealer;
         this.names = new Names(this, other.names);
         this.ackIds = other.ackIds;
+        this.owner = owner;
+        this.limitNs = limitNs;
     }
 
     /** Returns the same client with another deadline for its calls. */
     public Commands withTimeout(Duration timeout) {
-        return new Commands(this, timeout);
+        return new Commands(this, timeout, null, null);
+    }
+
+    /** Returns the same client for a run, whose requests wait out an outage. */
+    final Commands forRun(TaskLink link) {
+        return new Commands(this, timeout, link, null);
+    }
+
+    /**
+     * Returns the same client for a call that ends at this value of System.nanoTime. A run ignores
+     * the limit during an outage, because only the broker knows whether a subtask is late.
+     */
+    final Commands until(long endNs) {
+        return owner == null ? new Commands(this, timeout, null, endNs) : this;
     }
 
     private Attempts attempts(Duration wait) {
         if (isClosing.get()) {
             throw Mq9Exception.invalidRequest("the client is closed");
         }
-        return new Attempts(connection, timeout.plus(wait));
+        Duration time = timeout.plus(wait);
+        if (limitNs != null) {
+            Duration rest = Duration.ofNanos(Math.max(0, limitNs - System.nanoTime()));
+            time = rest.plus(LAST_REPLY).compareTo(time) < 0 ? rest.plus(LAST_REPLY) : time;
+        }
+        Attempts attempts = new Attempts(connection, time);
+        attempts.owner = owner;
+        return attempts;
     }
 
     final Fields call(String command, Map<String, ?> body, String... tokens) {
@@ -1052,9 +1082,28 @@ public class Commands {
 
     /** Sets the webhook of a mailbox with a secret, which begins with {@code whsec_}. */
     public Webhook webhookSet(String mailAddress, String url, String secret) {
-        Map<String, String> body =
-                secret == null ? Map.of("url", url) : Map.of("url", url, "secret", secret);
-        return Webhook.from(call("WEBHOOK.SET", body, mailAddress).object("webhook"));
+        return webhookSet(mailAddress, url, secret, null, null);
+    }
+
+    /**
+     * Sets a webhook for these events: {@code mailbox.work_waiting} and {@code
+     * task.question_asked}. A question is announced with a link into the console at {@code
+     * consoleUrl}. The last three parameters can be null.
+     */
+    public Webhook webhookSet(
+            String mailAddress, String url, String secret, List<String> events, String consoleUrl) {
+        Map<String, Object> body = new LinkedHashMap<>(Map.of("url", url));
+        body.put("secret", secret);
+        body.put("events", events);
+        body.put("console_url", consoleUrl);
+        body.values().removeIf(value -> value == null);
+        Webhook webhook = Webhook.from(call("WEBHOOK.SET", body, mailAddress).object("webhook"));
+        if (events != null
+                && !webhook.events().containsAll(events)) { // an older broker ignores them
+            throw Mq9Exception.unavailable(
+                    "webhooks for questions need the newest release on all brokers");
+        }
+        return webhook;
     }
 
     /**

@@ -9,6 +9,8 @@ import java.util.Map;
  * worker.
  */
 record HandOver(RunningTask task, Snapshot snapshot) implements Waits.Ending {
+    private static final Duration UPGRADE_PAUSE = Duration.ofSeconds(30);
+
     @Override
     public void handOver(List<Wait> waits) {
         Run run = task.ownRun();
@@ -26,9 +28,19 @@ record HandOver(RunningTask task, Snapshot snapshot) implements Waits.Ending {
         run.flush();
         if (run.waits.isUrgent()) {
             run.ending.release = new RetryLater(Duration.ZERO, "its worker shuts down");
+        } else if (needsNewerBroker(Wait.firstQuestion(waits))) {
+            String reason = "questions with approvers need the newest release on all brokers";
+            Connection.log("a task of " + run.link.address() + " waits: " + reason, null);
+            run.ending.release = new RetryLater(UPGRADE_PAUSE, reason);
         } else {
             suspend(run, waits);
         }
+    }
+
+    /** An older broker would ignore the approvers, and let anybody answer. */
+    private boolean needsNewerBroker(Wait asking) {
+        boolean hasApprovers = asking != null && asking.question.rules.containsKey("approvers");
+        return hasApprovers && !task.link.enforcesApprovers();
     }
 
     private void suspend(Run run, List<Wait> waits) {

@@ -80,7 +80,7 @@ final class Inbox extends Message.Source {
         while (true) {
             try {
                 if (message != null) {
-                    ack(message);
+                    ack(client.until(endNs), message);
                 }
                 Duration remaining = Duration.ofNanos(Math.max(0, endNs - System.nanoTime()));
                 if (ReceiveLoops.pause() && !own.isDone()) {
@@ -91,8 +91,8 @@ final class Inbox extends Message.Source {
                             remaining.compareTo(Consumer.WAIT) < 0 ? remaining : Consumer.WAIT;
                     fetching =
                             CompletableFuture.runAsync(
-                                    () -> fetch(wait), client.connection.executor);
-                    remaining = NO_LIMIT; // the broker replies in time
+                                    () -> fetchUntilReply(wait), client.connection.executor);
+                    awaitFetch(remaining.plus(Commands.LAST_REPLY));
                 }
                 CompletableFuture.anyOf(own, fetching)
                         .get(remaining.toNanos(), TimeUnit.NANOSECONDS);
@@ -118,6 +118,17 @@ final class Inbox extends Message.Source {
         }
     }
 
+    /** Waits for the end of this call's FETCH. A slow link prolongs the time. */
+    private void awaitFetch(Duration time) {
+        Connection connection = client.connection;
+        if (new Attempts(connection, time).endsInTime(fetching)) {
+            return;
+        }
+        throw connection.isConnected()
+                ? new Mq9Exception.RequestTimeout("TIMEOUT", "no reply before the deadline")
+                : Mq9Exception.unavailable(connection.tracker.notConnected());
+    }
+
     /**
      * Throws an error that a retry cannot fix. Too many waiting workers are a temporary problem
      * too.
@@ -131,7 +142,22 @@ final class Inbox extends Message.Source {
             throw error;
         }
         Connection.log("cannot receive; retrying", error);
-        Event.sleep(pauses.next());
+        Event.sleep(Duration.ofNanos(Math.min(pauses.next().toNanos(), endNs - System.nanoTime())));
+    }
+
+    /**
+     * A silent broker can still execute a FETCH that has timed out. So this repeats it, also if the
+     * program has stopped waiting: then its message returns to the group.
+     */
+    private void fetchUntilReply(Duration wait) {
+        for (Duration next = wait; ; next = Duration.ZERO) {
+            try {
+                fetch(next);
+                return;
+            } catch (Mq9Exception.RequestTimeout unanswered) {
+                Connection.LOGGER.log(System.Logger.Level.DEBUG, "a FETCH has no reply; retrying");
+            }
+        }
     }
 
     /**
@@ -185,7 +211,7 @@ final class Inbox extends Message.Source {
                 CompletableFuture.runAsync(
                         () -> {
                             try {
-                                giveBack(unseen, new AckOptions().outcome("release"));
+                                giveBack(client, unseen, new AckOptions().outcome("release"));
                             } catch (Mq9Exception failure) {
                                 Connection.log(
                                         "the group gets a message when its lease expires", failure);
@@ -200,8 +226,12 @@ final class Inbox extends Message.Source {
 
     @Override
     boolean ack(Message received) {
+        return ack(client, received);
+    }
+
+    private boolean ack(Commands sender, Message received) {
         try {
-            giveBack(received, new AckOptions());
+            giveBack(sender, received, new AckOptions());
         } catch (Mq9Exception.DeliveryLost | Mq9Exception.NotFound lost) {
             return false;
         }
@@ -213,18 +243,18 @@ final class Inbox extends Message.Source {
     void nack(Message received, AckOptions options) {
         AckOptions retry = new AckOptions().outcome("retry");
         retry.fields.putAll(options.fields);
-        giveBack(received, retry);
+        giveBack(client, received, retry);
     }
 
     /** Tells the broker what happened to the message. Afterwards, this inbox has none. */
-    private void giveBack(Message received, AckOptions options) {
+    private void giveBack(Commands sender, Message received, AckOptions options) {
         Lease latest = lease; // it may be that of a later attempt
         keeper.locked(
                 () ->
                         latest.fence.equals(received.fence())
                                 && latest.unfinished.remove(received.msgId()));
         try {
-            client.settle(
+            sender.settle(
                     mailAddress,
                     groupName,
                     List.of(received.msgId()),
@@ -254,7 +284,7 @@ final class Inbox extends Message.Source {
         Message received = message;
         try {
             if (received != null) {
-                giveBack(received, isHandled ? new AckOptions() : retry);
+                giveBack(client, received, isHandled ? new AckOptions() : retry);
             }
         } catch (Mq9Exception failure) {
             Connection.log("the group gets a message when its lease expires", failure);

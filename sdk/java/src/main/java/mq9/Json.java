@@ -34,8 +34,7 @@ final class Json {
     /** For the digests by which a journal knows calls. Its output must never change. */
     private static final Gson DIGESTED =
             builder(JsonNumbers::rounded)
-                    .registerTypeAdapterFactory(
-                            new JsonAdapters(JsonNames.DECLARED, Object::toString))
+                    .registerTypeAdapterFactory(new JsonAdapters(JsonNames.DECLARED, true))
                     .create();
 
     private static final Gson EXACT = builder(JsonNumbers::exact).create();
@@ -58,7 +57,7 @@ final class Json {
     private static Gson forProgram(JsonNames names) {
         return builder(text -> JsonNumbers.plain(JsonNumbers.exact(text)))
                 .setFieldNamingStrategy(names)
-                .registerTypeAdapterFactory(new JsonAdapters(names, JsonAdapters::withSeconds))
+                .registerTypeAdapterFactory(new JsonAdapters(names, false))
                 .registerTypeAdapterFactory(new JsonScalars(names))
                 .create();
     }

@@ -2,7 +2,6 @@ package mq9;
 
 import com.google.gson.Gson;
 import com.google.gson.JsonElement;
-import com.google.gson.JsonNull;
 import com.google.gson.JsonObject;
 import com.google.gson.JsonParseException;
 import com.google.gson.JsonParser;
@@ -13,7 +12,6 @@ import com.google.gson.stream.JsonReader;
 import com.google.gson.stream.JsonToken;
 import com.google.gson.stream.JsonWriter;
 import java.io.IOException;
-import java.lang.reflect.Field;
 import java.lang.reflect.ParameterizedType;
 import java.lang.reflect.Type;
 import java.time.DateTimeException;
@@ -22,10 +20,9 @@ import java.time.LocalDateTime;
 import java.time.LocalTime;
 import java.time.ZoneId;
 import java.time.ZonedDateTime;
-import java.util.ArrayList;
 import java.util.Calendar;
+import java.util.Collection;
 import java.util.Date;
-import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
@@ -44,11 +41,13 @@ final class JsonAdapters implements TypeAdapterFactory {
     private static final String PATH = "path $"; // precedes the place in the errors of Gson
 
     private final JsonNames names;
+    private final boolean isForDigests;
     private final Function<Object, String> writeTime;
 
-    JsonAdapters(JsonNames names, Function<Object, String> writeTime) {
+    JsonAdapters(JsonNames names, boolean isForDigests) {
         this.names = names;
-        this.writeTime = writeTime;
+        this.isForDigests = isForDigests;
+        this.writeTime = isForDigests ? Object::toString : JsonAdapters::withSeconds;
     }
 
     /**
@@ -177,24 +176,14 @@ final class JsonAdapters implements TypeAdapterFactory {
         };
     }
 
-    /**
-     * A field can have further names, and an absent Optional of a record is empty, and not null.
-     * Returns null for a class that needs neither.
-     */
+    /** Reads an object with {@link FieldKeys}. Returns null for a class that has no use for it. */
     private <T> TypeAdapter<T> forObject(Gson gson, TypeToken<T> token) {
-        Map<String, String> aliases = new LinkedHashMap<>();
-        List<String> written = new ArrayList<>();
-        List<String> optionals = new ArrayList<>();
-        for (Field field : ResultType.fieldsOf(token.getRawType())) {
-            List<String> accepted = names.of(field);
-            accepted.forEach(name -> aliases.put(name, accepted.get(0)));
-            written.add(accepted.get(0));
-            if (token.getRawType().isRecord() && field.getType() == Optional.class) {
-                optionals.add(accepted.get(0));
-            }
-        }
-        written.forEach(aliases::remove);
-        if (aliases.isEmpty() && optionals.isEmpty()) {
+        Class<?> type = token.getRawType();
+        FieldKeys keys = new FieldKeys(type, names);
+        boolean isContainer =
+                Map.class.isAssignableFrom(type) || Collection.class.isAssignableFrom(type);
+        boolean isRead = !isForDigests && keys.hasFields() && !isContainer;
+        if (!isRead && !keys.hasAliasesOrOptionals()) {
             return null;
         }
         TypeAdapter<T> adapter = gson.getDelegateAdapter(this, token);
@@ -213,26 +202,22 @@ final class JsonAdapters implements TypeAdapterFactory {
 
             @Override
             public T read(JsonReader reader) {
-                JsonElement tree = JsonParser.parseReader(reader);
-                if (tree instanceof JsonObject object) {
-                    Map<String, JsonElement> fields = object.asMap();
-                    aliases.forEach(
-                            (alias, name) ->
-                                    fields.computeIfAbsent(name, absent -> fields.get(alias)));
-                    optionals.forEach(name -> fields.putIfAbsent(name, JsonNull.INSTANCE));
-                }
-                return readPart(adapter, tree, reader);
+                return readObject(adapter, keys, reader);
             }
         };
     }
 
-    /** Converts the part that the reader has just returned. An error has the whole path. */
-    private static <T> T readPart(TypeAdapter<T> adapter, JsonElement part, JsonReader reader) {
+    /** Converts the next value of the reader. An error has the whole path. */
+    private static <T> T readObject(TypeAdapter<T> adapter, FieldKeys keys, JsonReader reader) {
+        String path = reader.getPath();
+        JsonElement part = JsonParser.parseReader(reader);
         try {
+            if (part instanceof JsonObject object) {
+                keys.align(object.asMap());
+            }
             return adapter.fromJsonTree(part);
         } catch (JsonParseException failure) {
-            throw new JsonParseException(
-                    Json.reason(failure).replace(PATH, "path " + reader.getPreviousPath()));
+            throw new JsonParseException(Json.reason(failure).replace(PATH, "path " + path));
         }
     }
 }

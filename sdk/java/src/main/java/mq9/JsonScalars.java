@@ -22,10 +22,7 @@ import java.util.function.Function;
  * round or wrap a number, and silently read any text as false.
  */
 final class JsonScalars implements TypeAdapterFactory {
-    /**
-     * A system property. Without it, a program can tolerate the new constants of a sender, and an
-     * empty text for a boolean.
-     */
+    /** A system property. Without it, a program can tolerate the new constants of a sender. */
     static final String STRICT_ENUMS = "mq9.strictEnums";
 
     private static final int SHOWN_CHARS_MAX = 60;
@@ -209,8 +206,15 @@ final class JsonScalars implements TypeAdapterFactory {
                 return (T) value;
             }
             boolean isBoolean = type == boolean.class || type == Boolean.class;
-            boolean isConstant = type.isEnum() || isBoolean && token == JsonToken.STRING;
-            if (!isConstant || Boolean.getBoolean(STRICT_ENUMS)) {
+            Tolerance tolerance = Tolerance.current();
+            // A form sends an empty text for a box that is not checked.
+            boolean meansFalse =
+                    isBoolean
+                            && token == JsonToken.STRING
+                            && (text.isEmpty() || tolerance == Tolerance.ACCEPTED_ANSWER);
+            boolean isStrict =
+                    tolerance == Tolerance.NEW_ANSWER || Boolean.getBoolean(STRICT_ENUMS);
+            if (isStrict || !(type.isEnum() || meansFalse)) {
                 throw misfit(text, type.getSimpleName(), reader);
             }
             Boolean fallback = isBoolean ? Boolean.FALSE : null;

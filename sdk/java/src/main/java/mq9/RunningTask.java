@@ -10,6 +10,7 @@ import java.util.Objects;
 import java.util.Random;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Executor;
 import java.util.concurrent.ExecutorCompletionService;
 import java.util.concurrent.FutureTask;
@@ -52,6 +53,8 @@ public final class RunningTask {
     private volatile Run collecting; // if this is the clean-up of another task, or a replay check
     private final AtomicReference<Lease> lease =
             new AtomicReference<>(); // of a run, until it has been stopped
+    private volatile Answered lastAnswer;
+    private final Map<String, Answered> namedAnswers = new ConcurrentHashMap<>();
     private Throwable failure;
     private boolean isLoaded;
     private boolean isReplaced; // another worker has taken the place of this one
@@ -218,10 +221,13 @@ public final class RunningTask {
         return approve(question, new ApproveOptions());
     }
 
-    /** Asks for an approval with a name, or with a time after which it returns false. */
+    /** Asks for an approval with a name, approvers, or a time after which it returns false. */
     public boolean approve(Object question, ApproveOptions options) {
         AskOptions rules = new AskOptions().name(options.name);
         rules.isExact = true; // a yes to "Pay 5?" must not approve "Pay 5000?"
+        if (options.approvers != null) {
+            rules.approvers(options.approvers);
+        }
         StepFunction<Boolean, RuntimeException> asking =
                 () -> Boolean.TRUE.equals(ask(question, Boolean.class, rules));
         if (options.timeout == null) {
@@ -234,7 +240,29 @@ public final class RunningTask {
         try { // a broker cannot sign a default answer, so the worker keeps the deadline
             return timeout("mq9:approval", options.timeout, asking);
         } catch (TimeoutExpiredException unanswered) {
+            onAnswered(options.name, new Answered("", null, "", true));
             return false;
+        }
+    }
+
+    /**
+     * Who has given the latest answer that {@code ask} or {@code approve} has returned, or null. It
+     * is the same in each replay. {@link #save} clears it.
+     */
+    public Answered lastAnswer() {
+        return lastAnswer;
+    }
+
+    /** Who has given the latest answer to the question with this name, or null. */
+    public Answered lastAnswer(String name) {
+        return namedAnswers.get(name);
+    }
+
+    /** The name of the question can be null. */
+    void onAnswered(String name, Answered record) {
+        lastAnswer = record;
+        if (name != null) {
+            namedAnswers.put(name, record);
         }
     }
 
@@ -434,7 +462,8 @@ public final class RunningTask {
      *
      * <p>The first call does not return: the run ends here. When the answer has arrived, the
      * function starts again, and this call returns. Without {@link AskOptions#name}, the question
-     * must be the same in each run.
+     * must be the same in each run. After an answer that does not have the type, the task asks
+     * again with the reason.
      */
     public <T> T ask(Object question, Class<T> type) {
         return answerTo(question, type, new AskOptions());
@@ -635,6 +664,9 @@ public final class RunningTask {
                     if (link.hasTask()) {
                         snapshot.save(runOfCaller(), Json.tree(snapshot.value, "snapshot"));
                     }
+                    // A run that starts from the snapshot does not pass the questions before it.
+                    lastAnswer = null;
+                    namedAnswers.clear();
                 });
     }
 

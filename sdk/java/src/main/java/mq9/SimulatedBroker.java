@@ -159,12 +159,17 @@ final class SimulatedBroker extends Connection {
         if (waitEndMs == NEVER) {
             missing =
                     isAsking
-                            ? "answer to " + update.map().get("event")
+                            ? "answer to " + update.map().get("event") + refusalIn(update)
                             : "signal " + wait.map().get("signals");
             checkScript();
         }
         advance(waitEndMs - nowMs());
-        stored.next = with(input, Snapshot.CONTINUED);
+        stored.next = with(input, Snapshot.CONTINUED, "true");
+    }
+
+    private static String refusalIn(Fields update) {
+        String refusal = update.object("ask").text("refusal");
+        return refusal.isEmpty() ? "" : " (the previous one was refused: " + refusal + ")";
     }
 
     /** The time at which a child, a signal or a deadline continues the task. */
@@ -209,13 +214,32 @@ final class SimulatedBroker extends Connection {
         openQuestions.remove(key);
         advance(endMs - nowMs());
         if (endMs == answer.dueMs) {
-            stored.next = Values.encode(answer.value);
+            Simulation.AnswerBy given = Simulation.AnswerBy.of(answer.value);
+            if (!given.mayAnswer(rules.items("approvers", String.class))) {
+                throw new AssertionError(given.user() + " is no approver of " + wording);
+            }
+            stored.next =
+                    answered(
+                            given.value(),
+                            Map.of("user", given.user(), "on_behalf_of", given.onBehalfOf()));
         } else if (hasDefault) {
-            stored.next = with(Values.encode(rules.map().get("default")), Snapshot.IS_DEFAULT);
+            stored.next =
+                    with(
+                            answered(rules.map().get("default"), Map.of("default", true)),
+                            Snapshot.IS_DEFAULT,
+                            "true");
         } else {
             stored.end = new Mq9Exception.TaskFailed("nobody has answered the question in time");
         }
         return true;
+    }
+
+    /** The message with an answer and its record. */
+    private Values.Encoded answered(Object value, Map<String, Object> origin) {
+        Map<String, Object> record = new HashMap<>(origin);
+        record.put("time_ms", nowMs());
+        Fields.removeEmpty(record);
+        return with(Values.encode(value), Answered.HEADER, Json.writeAscii(record));
     }
 
     private Answer nextAnswer(String name, Object wording) {
@@ -249,8 +273,8 @@ final class SimulatedBroker extends Connection {
         return items;
     }
 
-    private static Values.Encoded with(Values.Encoded content, String header) {
-        Map<String, String> headers = new HashMap<>(Map.of(header, "true"));
+    private static Values.Encoded with(Values.Encoded content, String header, String value) {
+        Map<String, String> headers = new HashMap<>(Map.of(header, value));
         content.addTo(headers);
         return new Values.Encoded(content.data(), headers);
     }
@@ -304,6 +328,7 @@ final class SimulatedBroker extends Connection {
             case "TASK.STREAM" -> reply.put("ended", true);
             case "TASK.GET" -> {
                 reply.put("snapshot", stored.snapshot);
+                reply.put("answers", List.of());
                 reply.putAll(children.getOrDefault(name, Map.of("steps", stored.rows.size())));
             }
             default -> {} // live output has no reader, and each name is an address

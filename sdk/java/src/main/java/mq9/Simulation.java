@@ -50,6 +50,34 @@ public final class Simulation {
         }
     }
 
+    /**
+     * An answer of a certain user, whom {@link RunningTask#lastAnswer()} then names. The approvers
+     * of the question must include the user or one of the groups. Any other answer comes from an
+     * approver without a name.
+     *
+     * @param user who answers
+     * @param value the answer
+     * @param groups those of the user, without {@code group:}
+     * @param onBehalfOf the person for whom the user answers, or an empty text
+     */
+    public record AnswerBy(String user, Object value, List<String> groups, String onBehalfOf) {
+        /** The own answer of a member of these groups. */
+        public AnswerBy(String user, Object value, String... groups) {
+            this(user, value, List.of(groups), "");
+        }
+
+        static AnswerBy of(Object scripted) {
+            return scripted instanceof AnswerBy given ? given : new AnswerBy("", scripted);
+        }
+
+        boolean mayAnswer(List<String> approvers) {
+            return user.isEmpty()
+                    || approvers.isEmpty()
+                    || approvers.contains(user)
+                    || groups.stream().anyMatch(group -> approvers.contains("group:" + group));
+        }
+    }
+
     /** What has happened to a task. */
     public static final class Outcome {
         private final SimulatedBroker broker;
@@ -133,7 +161,8 @@ public final class Simulation {
 
     /**
      * The answers to the questions with this name, or else with this text, in order. A further
-     * question gets its default. An {@link After} comes late.
+     * question gets its default. An {@link After} comes late, and an {@link AnswerBy} names its
+     * user.
      */
     public Simulation answer(String question, Object... values) {
         answers.put(question, Arrays.asList(values));

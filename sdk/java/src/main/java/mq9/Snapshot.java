@@ -103,6 +103,9 @@ final class Snapshot {
             marks.put("call", call);
             marks.put("unread", isUnread);
             marks.put("unfit", isUnfit());
+            if (row.value != null && row.value.containsKey(Answered.FIELD)) {
+                marks.put(Answered.FIELD, row.value.get(Answered.FIELD));
+            }
             Fields.removeEmpty(marks);
             return marks;
         }
@@ -293,6 +296,20 @@ final class Snapshot {
         if (link.current.has(IS_DEFAULT) && !link.isSealed()) {
             last.row.value.put(DEFAULT, true);
         }
+        Object answered = recordOfAnswer(link.current);
+        if (answered != null) {
+            last.row.value.put(Answered.FIELD, answered);
+        }
+    }
+
+    /** Returns the fields of the header {@link Answered#HEADER}, or null. */
+    private static Object recordOfAnswer(Message answer) {
+        try {
+            Object record = Json.parse(Wire.header(answer.headers(), Answered.HEADER, "null"));
+            return record instanceof Map ? record : null;
+        } catch (IllegalArgumentException notJson) { // an older broker delivers any header
+            return null;
+        }
     }
 
     private Asked asked(List<?> entry, Fields mark, String secret) {
@@ -315,6 +332,9 @@ final class Snapshot {
         asked.isSaved = mark.flag("saved");
         // A durable run moves each answer that it has judged into a row.
         asked.isUnread = mark.flag("unread") || (asked.call != 0 && !asked.isSaved);
+        if (mark.has(Answered.FIELD) && row.value != null) {
+            row.value.put(Answered.FIELD, mark.object(Answered.FIELD).map());
+        }
         if (mark.flag("unfit") && row.value != null) {
             row.value.put(FITS, false);
         }

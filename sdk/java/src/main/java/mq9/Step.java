@@ -25,6 +25,7 @@ import mq9.Mq9Exception.TaskFailed;
  * throws RetryLater           -          the caller gets it
  * throws another exception    failure    with attempts: a pause and the next try, and after the last one TaskFailed.
  *                                        Without: the caller gets it. So does a replay, unless it has ended the attempt
+ * throws an Error             failure    the caller gets it. With attempts, it counts as a try; without, it has no row
  * </pre>
  */
 final class Step {
@@ -199,6 +200,9 @@ final class Step {
                             opened.rows().stream()
                                     .filter(row -> row.number > run.store.retriedAt)
                                     .count();
+            if (plan.attempts != 0 && failures >= plan.attempts) {
+                throwIfEndedByError(opened, failures);
+            }
             opened.sleepUntil(failures == 0 ? 0 : opened.lastRow().dueMs);
             opened.beginNewWork();
             if (run.draining.mustHandOver(plan.name)) {
@@ -213,6 +217,23 @@ final class Step {
                 return result.get(); // a pause for its type must not count as work
             }
         }
+    }
+
+    /**
+     * An Error has ended the last try. The step fails, unless the function has caught that Error
+     * and has gone on: then a replay gets it again.
+     */
+    private void throwIfEndedByError(OpenCall opened, int failures) {
+        Fields value = opened.value();
+        if (!value.has("exception")) {
+            return;
+        }
+        Throwable error = opened.restore(value.object("exception"));
+        if (run.isRepeating()) {
+            throw Failures.<RuntimeException>rethrow(error);
+        }
+        opened.beginNewWork();
+        onFailure(opened, failures, error, 0);
     }
 
     /**
@@ -235,6 +256,10 @@ final class Step {
                 run.ending.onStepDeferred(deferral);
             }
             if (!isFailedTry(failure)) {
+                throw failure;
+            }
+            if (isPassedOn(failure)) {
+                countError(opened, failure, elapsedMs(startNs));
                 throw failure;
             }
             onFailure(opened, number, failure, elapsedMs(startNs));
@@ -280,18 +305,35 @@ final class Step {
                 reason instanceof RetryLater
                         || reason instanceof Waits.Suspended
                         || reason instanceof Block.Canceled;
-        // By default, an Error has no row: it ends the attempt of the task, like a crash.
-        boolean isError = !isOfClient && (reason instanceof Exception || plan.retriesErrors);
-        return isError && !Failures.isInterrupt(failure) && !run.link.isStopped();
+        return !isOfClient && !Failures.isInterrupt(failure) && !run.link.isStopped();
     }
 
-    private void onFailure(OpenCall opened, int number, Throwable failure, long durationMs) {
-        Throwable reason = Failures.unwrapped(failure);
+    /** Whether the caller gets this failure at once. An Error ends the attempt, like a crash. */
+    private boolean isPassedOn(Throwable failure) {
+        return !(Failures.unwrapped(failure) instanceof Exception || plan.retriesErrors);
+    }
+
+    /** Without a row, each further attempt of the task would have all tries of the step again. */
+    private void countError(OpenCall opened, Throwable error, long durationMs) {
+        if (plan.attempts != 0) {
+            Row row = failureRow(opened, Failures.unwrapped(error));
+            row.value.put("exception", StoredException.of(error, run.task.loader));
+            opened.note(row, Map.of("duration_ms", durationMs, "delay_ms", 0L));
+        }
+    }
+
+    private Row failureRow(OpenCall opened, Throwable reason) {
         Row row = opened.label().row(Row.FAILURE, new HashMap<>(Map.of(NESTED_KEYS, !sharesKey)));
         row.error =
                 run.link.isSealed()
                         ? reason.getClass().getName()
                         : Wire.shortReason(Wire.describe(reason));
+        return row;
+    }
+
+    private void onFailure(OpenCall opened, int number, Throwable failure, long durationMs) {
+        Throwable reason = Failures.unwrapped(failure);
+        Row row = failureRow(opened, reason);
         TaskFailed last = finalFailure(reason, number);
         if (last == null && plan.attempts != 0) {
             Connection.log(
@@ -347,7 +389,7 @@ final class Step {
             try {
                 return callFunction(outer == null ? null : new Scope.Try(outer, key), number, null);
             } catch (Throwable failure) {
-                if (plan.attempts == 0 || !isFailedTry(failure)) {
+                if (plan.attempts == 0 || !isFailedTry(failure) || isPassedOn(failure)) {
                     throw failure;
                 }
                 TaskFailed last = finalFailure(Failures.unwrapped(failure), number);

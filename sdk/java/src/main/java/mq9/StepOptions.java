@@ -14,8 +14,8 @@ public final class StepOptions extends Options<StepOptions> {
     }
 
     /**
-     * An {@link Error} counts as one of the {@link #attempts}. Otherwise the caller of the step
-     * gets it at once.
+     * After an {@link Error}, the next try follows in the same run. Otherwise the caller of the
+     * step gets the Error at once. It counts as one of the {@link #attempts} in both cases.
      */
     public StepOptions retryErrors(boolean isRetried) {
         return set("retry_errors", isRetried);

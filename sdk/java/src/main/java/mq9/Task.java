@@ -282,14 +282,7 @@ public sealed class Task permits Subtask {
         if (!askers.computeIfAbsent(asked.id(), unused -> asker).equals(asker)) {
             return null;
         }
-        return new TaskQuestion(
-                asked.id(),
-                Json.plain(opened.value()),
-                opened.sender(),
-                List.of(),
-                "",
-                null,
-                asked.deadline());
+        return asked.opened(Json.plain(opened.value()), opened.sender());
     }
 
     /** Whether the question is one of this subtask, which asks another one or none. */
@@ -322,8 +315,7 @@ public sealed class Task permits Subtask {
             return asked;
         }
         Object value = Json.plain(client.sealer.openValue(asked.value(), "event", seal).value());
-        return new TaskQuestion(
-                asked.id(), value, asked.agent(), List.of(), "", null, asked.deadline());
+        return asked.opened(value, asked.agent());
     }
 
     /**
@@ -588,13 +580,14 @@ public sealed class Task permits Subtask {
     }
 
     <T> T result(Type type, Duration timeout) {
+        Commands limited = client.until(System.nanoTime() + timeout.toNanos());
         TaskStatus status = awaitCompleted(timeout);
         if (type == Mq9File.class && status.resultObject()) {
             return Json.as(Mq9File.stored(client, status.result()), type, false);
         }
         Object value =
                 status.resultObject()
-                        ? read(() -> load(ObjectReference.from(status.result()), type))
+                        ? read(() -> load(limited, ObjectReference.from(status.result()), type))
                         : status.exactResult();
         if (status.resultObject() && status.resultFiles()) {
             ObjectReference.nameCluster(value, ObjectReference.clusterOf(id));
@@ -608,7 +601,7 @@ public sealed class Task permits Subtask {
         return exact;
     }
 
-    private Object load(ObjectReference reference, Type type) {
+    private static Object load(Commands client, ObjectReference reference, Type type) {
         byte[] content = Download.load(client, reference, "openResult() or saveResult(path)");
         if (reference.type().equals("json")) {
             try {
@@ -657,7 +650,7 @@ public sealed class Task permits Subtask {
                             : WAIT; // the reply must arrive in time
             Map<String, Object> body =
                     Map.of("after", GENERATION_MAX, "limit", 0, "max_wait_ms", wait.toMillis());
-            TaskStatus status = status(follow(() -> get(wait, body), end));
+            TaskStatus status = status(follow(() -> get(client.until(end), wait, body), end));
             if (status.state().equals("completed")) {
                 return status;
             }
@@ -906,9 +899,27 @@ public sealed class Task permits Subtask {
 
     /** Answers the question with this {@link TaskQuestion#id}, which can be that of a subtask. */
     public boolean answer(Object payload, String questionId) {
-        TaskStatus status = TaskStatus.from(id, current());
+        return answerOnBehalfOf("", payload, questionId);
+    }
+
+    /**
+     * Answers for a person who has no login at the broker. The task stores the name as the claim of
+     * this client's user. It grants nothing.
+     */
+    public boolean answerOnBehalfOf(String person, Object payload) {
+        return answerOnBehalfOf(person, payload, null);
+    }
+
+    /** Answers the question with this id for a person. */
+    public boolean answerOnBehalfOf(String person, Object payload, String questionId) {
+        Fields reply = person.isEmpty() ? current() : get(Duration.ZERO, Answered.PROBE);
+        if (!person.isEmpty() && !reply.has("answers")) { // an older broker would drop the name
+            throw Mq9Exception.unavailable(
+                    "answers on behalf of a person need the newest release on all brokers");
+        }
+        TaskStatus status = TaskStatus.from(id, reply);
         boolean isSelected = questionId != null && !questionId.isEmpty();
-        return answerTo(isSelected ? questionId : impliedQuestion(status), payload, status);
+        return answerTo(isSelected ? questionId : impliedQuestion(status), payload, person, status);
     }
 
     /** The id of the question of a subtask that an answer without an id means, or null. */
@@ -941,23 +952,26 @@ public sealed class Task permits Subtask {
         return open.isEmpty() ? null : open.get(0).id();
     }
 
-    private boolean answerTo(String questionId, Object payload, TaskStatus status) {
+    private boolean answerTo(String questionId, Object payload, String person, TaskStatus status) {
         try {
             if (questionId == null) {
-                return answerOwn(payload, status, lastEvent);
+                return answerOwn(payload, person, status, lastEvent);
             }
             long generation = ownGeneration(questionId);
             if (generation != 0) {
                 boolean isOpen =
                         generation == status.generation() || generation == status.questionId();
-                return isOpen && answerOwn(payload, status, null);
+                return isOpen && answerOwn(payload, person, status, null);
             }
             Object plain = Json.tree(payload, "answer");
             Object answer = seal == null ? plain : sealForSubtask(questionId, plain);
             if (answer == null) {
                 return false;
             }
-            Map<String, Object> body = Map.of("id", questionId, "answer", answer);
+            Map<String, Object> body = new HashMap<>(Map.of("id", questionId, "answer", answer));
+            if (!person.isEmpty()) {
+                body.put("on_behalf_of", person);
+            }
             client.call(Duration.ZERO, client.ids.next(), "TASK.ANSWER", body, address, task);
             return true;
         } catch (Mq9Exception.TaskChanged | Mq9Exception.TaskEnded tooLate) {
@@ -975,7 +989,7 @@ public sealed class Task permits Subtask {
         return state.equals("input-required") || state.equals("auth-required");
     }
 
-    private boolean answerOwn(Object payload, TaskStatus status, Fields shown) {
+    private boolean answerOwn(Object payload, String person, TaskStatus status, Fields shown) {
         boolean staysOpen = status.questionId() != 0;
         long generation = staysOpen ? status.questionId() : status.generation();
         boolean isOutdated = shown != null && shown.number("generation") < generation;
@@ -997,7 +1011,11 @@ public sealed class Task permits Subtask {
                     "the task is sealed: an answer needs the complete id that `submit` has returned");
         }
         Map<String, String> headers =
-                Map.of("mq9-task", task, "mq9-if-generation", Long.toString(generation));
+                new HashMap<>(
+                        Map.of("mq9-task", task, "mq9-if-generation", Long.toString(generation)));
+        if (!person.isEmpty()) {
+            headers.put("mq9-on-behalf-of", person);
+        }
         client.post(client.names.known(address), payload, options, headers, head);
         return true;
     }
@@ -1056,10 +1074,14 @@ public sealed class Task permits Subtask {
     }
 
     private Fields get(Duration wait, Map<String, ?> body) {
-        Fields reply = getAt(address, wait, body);
+        return get(client, wait, body);
+    }
+
+    private Fields get(Commands sender, Duration wait, Map<String, ?> body) {
+        Fields reply = sender.call(wait, null, "TASK.GET", body, address, task);
         while (reply.has("moved_to")) {
             address = reply.text("moved_to");
-            reply = getAt(address, wait, body);
+            reply = sender.call(wait, null, "TASK.GET", body, address, task);
         }
         return reply;
     }

@@ -53,7 +53,7 @@ public final class TaskGroup {
      * @throws Mq9Exception.NotFound if the group does not exist
      */
     public TaskGroupStatus status() {
-        return TaskGroupStatus.from(get(Duration.ZERO, Map.of("limit", 0)));
+        return TaskGroupStatus.from(get(client, Duration.ZERO, Map.of("limit", 0)));
     }
 
     /**
@@ -180,6 +180,7 @@ public final class TaskGroup {
         private Fields page() {
             Duration wait = Collections.min(List.of(Task.WAIT, remaining()));
             return get(
+                    client.until(endNs),
                     wait,
                     Map.of(
                             "after",
@@ -240,7 +241,7 @@ public final class TaskGroup {
             body.put("after", GroupSender.TASKS_MAX); // no end of a task ends the wait
             body.put("max_wait_ms", wait.toMillis());
             body.put("subtasks", true);
-            return get(wait, body);
+            return get(client, wait, body);
         }
     }
 
@@ -251,8 +252,8 @@ public final class TaskGroup {
                 client, new TaskId(id.address(), item.text("task"), id.keyId(), firstId), index);
     }
 
-    private Fields get(Duration wait, Map<String, ?> body) {
-        return client.call(wait, null, "TASKGROUP.GET", body, id.address(), id.name());
+    private Fields get(Commands sender, Duration wait, Map<String, ?> body) {
+        return sender.call(wait, null, "TASKGROUP.GET", body, id.address(), id.name());
     }
 
     /** Adds the index of a task to the error of a call, as a suppressed exception. */

@@ -24,7 +24,8 @@ import java.util.function.Supplier;
  * the task is.
  *
  * <p>While the broker is not available or limits the rate, all methods wait and retry. They give up
- * only when the lease of the message has ended.
+ * only when the lease of the message has ended. The other requests of the run, such as those for
+ * subtasks and files, use {@link #client}, which waits out an outage too.
  */
 final class TaskLink {
     private static final int REFERENCE_BYTES =
@@ -73,11 +74,12 @@ final class TaskLink {
 
     TaskLink(Workplace place, Message message, Runnable onStop) {
         this.place = place;
-        this.client = place.client();
+        this.client = message.task().isEmpty() ? place.client() : place.client().forRun(this);
         this.executor = client.connection.executor;
         this.current = message;
         this.first = message;
         this.onStop = onStop;
+        message.client = client;
     }
 
     boolean hasTask() {
@@ -131,6 +133,21 @@ final class TaskLink {
         if (isStopped()) {
             throw stopReason.get();
         }
+    }
+
+    /**
+     * Whether a request begins again after an outage. The function must never take an outage for an
+     * outcome, so it is stopped if the client has given up.
+     */
+    boolean outlasts(Mq9Exception.UnavailableError outage) {
+        if (ended.isSet()) {
+            return false;
+        }
+        if (!outage.isRetryable()) {
+            stop(outage);
+        }
+        throwIfStopped();
+        return true;
     }
 
     /** Throws if the function has ended. Otherwise the call would blame the connection. */
@@ -380,6 +397,11 @@ final class TaskLink {
 
     private static Duration waitOf(Map<String, Object> fields) {
         return Duration.ofMillis(new Fields(fields).number("max_wait_ms"));
+    }
+
+    /** Whether all brokers check who answers a question. */
+    boolean enforcesApprovers() {
+        return read("TASK.GET", name(), Answered.PROBE).has("answers");
     }
 
     /**

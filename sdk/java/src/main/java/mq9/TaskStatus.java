@@ -98,6 +98,11 @@ public record TaskStatus(
         return REPLY.of(this).list("unread_signals").stream().map(UnreadSignal::from).toList();
     }
 
+    /** Who has answered the questions of the task, oldest first. */
+    public List<Answered> answers() {
+        return REPLY.of(this).list("answers").stream().map(Answered::from).toList();
+    }
+
     /** The number of replay warnings. {@link Task#steps()} has their texts. */
     public int warnings() {
         return (int) REPLY.of(this).number("warnings");

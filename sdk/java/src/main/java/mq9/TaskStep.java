@@ -43,6 +43,7 @@ public record TaskStep(
                     "state",
                     "node",
                     "fits",
+                    Answered.FIELD,
                     "unfit",
                     "class",
                     "types",
@@ -53,6 +54,13 @@ public record TaskStep(
                     "candidates",
                     "$sealed");
 
+    private static final AddedFields<TaskStep, Answered> ANSWERED = new AddedFields<>(null);
+
+    /** Who has given the answer in a step of the kind {@code answer}; null without a record. */
+    public Answered answered() {
+        return ANSWERED.of(this);
+    }
+
     /** Returns the steps, without the rows that only order calls. */
     static List<TaskStep> allIn(Fields reply) {
         return reply.list("steps").stream()
@@ -62,16 +70,25 @@ public record TaskStep(
     }
 
     private static TaskStep from(Fields item) {
-        return new TaskStep(
-                item.number("number"),
-                item.text("kind"),
-                item.text("name"),
-                item.timeMs("time_ms"),
-                (int) item.number("attempt"),
-                Duration.ofMillis(item.number("duration_ms")),
-                item.timeMs("due_ms"),
-                item.text("error"),
-                resultIn(Json.plain(item.map().get("value"))));
+        TaskStep step =
+                new TaskStep(
+                        item.number("number"),
+                        item.text("kind"),
+                        item.text("name"),
+                        item.timeMs("time_ms"),
+                        (int) item.number("attempt"),
+                        Duration.ofMillis(item.number("duration_ms")),
+                        item.timeMs("due_ms"),
+                        item.text("error"),
+                        resultIn(Json.plain(item.map().get("value"))));
+        return ANSWERED.attach(step, step.kind.equals(Row.ANSWER) ? answeredIn(item) : null);
+    }
+
+    private static Answered answeredIn(Fields item) {
+        return item.map().get("value") instanceof Map<?, ?> value
+                        && value.get(Answered.FIELD) instanceof Map<?, ?> record
+                ? Answered.from(Fields.of(record))
+                : null;
     }
 
     /** A worker without an mq9 client can store a value of any form. */

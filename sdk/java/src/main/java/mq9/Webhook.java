@@ -1,6 +1,7 @@
 package mq9;
 
 import java.time.Instant;
+import java.util.List;
 
 /**
  * The webhook of a mailbox: the broker calls it when the mailbox has work.
@@ -14,14 +15,33 @@ import java.time.Instant;
  */
 public record Webhook(
         String url, String secret, long calls, long failures, Instant last, String problem) {
+    private static final AddedFields<Webhook, List<String>> EVENTS =
+            new AddedFields<>(List.of("mailbox.work_waiting"));
+    private static final AddedFields<Webhook, String> CONSOLE_URL = new AddedFields<>("");
+
+    /** The events for which the broker calls it. */
+    public List<String> events() {
+        return EVENTS.of(this);
+    }
+
+    /** Where the links to questions lead, or an empty text. */
+    public String consoleUrl() {
+        return CONSOLE_URL.of(this);
+    }
+
     static Webhook from(Fields fields) {
-        return new Webhook(
-                fields.text("url"),
-                fields.text("secret"),
-                fields.number("calls"),
-                fields.number("failures"),
-                fields.timeMs("last_ms"),
-                fields.text("problem"));
+        Webhook webhook =
+                new Webhook(
+                        fields.text("url"),
+                        fields.text("secret"),
+                        fields.number("calls"),
+                        fields.number("failures"),
+                        fields.timeMs("last_ms"),
+                        fields.text("problem"));
+        EVENTS.attach(
+                webhook,
+                fields.has("events") ? List.copyOf(fields.items("events", String.class)) : null);
+        return CONSOLE_URL.attach(webhook, fields.text("console_url"));
     }
 
     /** Shows the fields without the secret, because programs write records to their logs. */

@@ -83,7 +83,14 @@ final class Driver {
                             "failedAttempts",
                             "warnings",
                             "pause",
+                            "answers",
                             "unreadSignals"),
+                    Webhook.class,
+                    List.of("events", "consoleUrl"),
+                    TaskStep.class,
+                    List.of("answered"),
+                    TaskQuestion.class,
+                    List.of("approvers", "refusal"),
                     Schedule.class,
                     List.of("overlap", "skipped"),
                     MailboxInfo.class,
@@ -223,8 +230,19 @@ final class Driver {
                 return (target instanceof RunningTask run ? run.message() : (Message) target)
                         .file();
             case "answer":
-                args.add(options.get("question"));
-                break;
+                return ((Task) target)
+                        .answerOnBehalfOf(
+                                new Fields(options).text("on_behalf_of"),
+                                withFiles(args.get(0)),
+                                (String) options.get("question"));
+            case "approve":
+                return ((RunningTask) target)
+                        .approve(args.get(0), approveOptions(new Fields(options)));
+            case "last_answer":
+                Object asked = args.isEmpty() ? options.get("name") : args.get(0);
+                return asked == null
+                        ? ((RunningTask) target).lastAnswer()
+                        : ((RunningTask) target).lastAnswer((String) asked);
             case "steps":
                 return ((Task) target).steps(new Fields(options).number("after"));
             case "signal":
@@ -385,6 +403,8 @@ final class Driver {
                 break;
             case "webhook_set":
                 args.add(options.get("secret"));
+                args.add(options.get("events"));
+                args.add(options.get("console_url"));
                 break;
             case "move", "delayed_move":
                 return move(target, args, options).toEpochMilli();
@@ -469,6 +489,14 @@ final class Driver {
             Fields.of(result).object("$record").map().put("progress", progress);
         }
         return result;
+    }
+
+    private static ApproveOptions approveOptions(Fields given) {
+        ApproveOptions options = new ApproveOptions().name((String) given.map().get("name"));
+        if (given.has("approvers")) {
+            options.approvers(given.items("approvers", String.class).toArray(String[]::new));
+        }
+        return given.has("timeout_s") ? options.timeout(given.duration("timeout_s")) : options;
     }
 
     private static Schedule schedule(
@@ -570,7 +598,9 @@ final class Driver {
             throws Exception {
         if (!args.isEmpty()) {
             Object value = withFiles(args.remove(0));
-            return type == List.class && !(value instanceof List<?>) ? List.of(value) : value;
+            return type == List.class && value != null && !(value instanceof List<?>)
+                    ? List.of(value)
+                    : value;
         }
         if (Options.class.isAssignableFrom(type)) {
             return options((Options<?>) type.getDeclaredConstructor().newInstance(), options);
@@ -830,6 +860,12 @@ final class Driver {
         }
         record.remove("warnings", 0);
         record.remove("routing", null);
+        record.remove("answers", List.of());
+        record.remove("answered", null);
+        record.remove("approvers", List.of());
+        record.remove("refusal", "");
+        record.remove("events", List.of("mailbox.work_waiting"));
+        record.remove("console_url", "");
         return Map.of("$record", record);
     }
 

@@ -60,6 +60,8 @@ final class ExactValues {
         String card = "4111";
     }
 
+    private record Line(BigDecimal unitPrice, boolean dryRun) {}
+
     private record Sale(Payment payment) {}
 
     private static final LocalDateTime HALF_PAST = LocalDateTime.of(2027, 1, 4, 9, 30);
@@ -73,6 +75,7 @@ final class ExactValues {
         decimalsOfAReplay();
         floatsTakeTheNearestValue();
         scalarsAreTolerantByDefault();
+        keysInOtherSpellings();
         with(JsonNumbers.EXACT_NUMBERS, ExactValues::fractionsWithoutAType);
         with(
                 JsonNumbers.EXACT_NUMBERS,
@@ -167,6 +170,20 @@ final class ExactValues {
         checkEqual(
                 List.of((byte) 200, (short) 50000, Float.NEGATIVE_INFINITY, false),
                 List.of(read.tiny, read.small, read.ratio, read.paid));
+    }
+
+    private static void keysInOtherSpellings() {
+        String json = "[{'unit_price': 19.90, 'DryRun': true}, {'unit_price': 1, 'unitPrice': 2}]";
+        checkEqual(
+                List.of(
+                        new Line(new BigDecimal("19.90"), true),
+                        new Line(new BigDecimal(2), false)),
+                List.of(Json.parse(json.replace('\'', '"'), Line[].class)));
+        try {
+            check(false, Json.parse("{\"dry_run\": \"yes\"}", Line.class));
+        } catch (IllegalArgumentException refusal) {
+            check(refusal.getMessage().contains("$.dryRun"), refusal);
+        }
     }
 
     private static void fractionsWithoutAType() {

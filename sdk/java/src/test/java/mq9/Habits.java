@@ -93,6 +93,8 @@ final class Habits {
             EndedAgents.run();
             EndedAgents.cardOfAForgottenAgent(client);
             Simulations.run();
+            Simulations.errorsCountAcrossAttempts(client);
+            Approvals.run();
             Concurrency.run(client);
             Forms.run(client);
             StoredValues.run();

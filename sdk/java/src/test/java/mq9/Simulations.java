@@ -32,6 +32,7 @@ final class Simulations {
         reportOfRepeats();
         errorReachesTheCallerByDefault();
         errorUsesTheAttemptsOfItsStep();
+        caughtErrorIsNotTriedAgain();
     }
 
     private static void cancellation() {
@@ -144,6 +145,51 @@ final class Simulations {
                             }
                         });
         checkEqual("java.lang.AssertionError: try 3", simulation.run("go").result(String.class));
+    }
+
+    private static void caughtErrorIsNotTriedAgain() {
+        AtomicInteger charges = new AtomicInteger();
+        WorkFunction pay =
+                task -> {
+                    try {
+                        task.step(
+                                "card",
+                                new StepOptions().attempts(1),
+                                () -> {
+                                    throw new AssertionError("charge " + charges.incrementAndGet());
+                                });
+                        return "paid";
+                    } catch (AssertionError error) {
+                        task.sleep("forces a replay", DAY);
+                        return error.getMessage();
+                    }
+                };
+        checkEqual("charge 1", new Simulation(pay).run("go").result(String.class));
+    }
+
+    /** Each Error ends an attempt of the task, and the step fails after its last one. */
+    static void errorsCountAcrossAttempts(Client client) {
+        AtomicInteger charges = new AtomicInteger();
+        String box =
+                client.mailboxCreate("", new MailboxOptions().retryDelay(Duration.ZERO)).address();
+        client.work(
+                box,
+                task ->
+                        task.step(
+                                "card",
+                                String.class,
+                                new StepOptions().attempts(2),
+                                () -> {
+                                    throw new StackOverflowError(
+                                            "charge " + charges.incrementAndGet());
+                                }));
+        try {
+            checkEqual("a failure", client.submit(box, "go").result(String.class));
+        } catch (Mq9Exception.TaskFailed failure) {
+            checkEqual(
+                    "the step card has failed in try 2: java.lang.StackOverflowError: charge 2",
+                    failure.text());
+        }
     }
 
     /** A replay must not get the agent that has appeared meanwhile. */

@@ -1,0 +1,104 @@
+package mq9;
+
+import com.google.gson.JsonElement;
+import com.google.gson.JsonNull;
+import com.google.gson.JsonParseException;
+import com.google.gson.annotations.SerializedName;
+import java.lang.reflect.Field;
+import java.lang.reflect.Modifier;
+import java.util.ArrayList;
+import java.util.HashSet;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Optional;
+import java.util.Set;
+
+/** Finds the keys of a JSON object that belong to the fields of one class. No IO. */
+final class FieldKeys {
+    /** The name that Gson reads, by the further names of a field. */
+    private final Map<String, String> aliases = new LinkedHashMap<>();
+
+    /** The keys that Gson accepts for a field, by the name that it writes. */
+    private final Map<String, List<String>> keys = new LinkedHashMap<>();
+
+    private final List<String> optionals = new ArrayList<>();
+    private final Set<String> declared = new HashSet<>();
+
+    FieldKeys(Class<?> type, JsonNames names) {
+        for (Field field : ResultType.fieldsOf(type)) {
+            List<String> accepted = names.of(field);
+            String name = accepted.get(0);
+            accepted.forEach(alias -> aliases.put(alias, name));
+            List<String> own = new ArrayList<>(List.of(name));
+            if (field.isAnnotationPresent(SerializedName.class)) {
+                own.addAll(List.of(field.getAnnotation(SerializedName.class).alternate()));
+            }
+            if (!Modifier.isTransient(field.getModifiers())) {
+                keys.put(name, own);
+            }
+            declared.addAll(own);
+            if (type.isRecord() && field.getType() == Optional.class) {
+                optionals.add(name);
+            }
+        }
+        aliases.keySet().removeAll(declared);
+        declared.addAll(aliases.keySet());
+    }
+
+    boolean hasFields() {
+        return !keys.isEmpty();
+    }
+
+    boolean hasAliasesOrOptionals() {
+        return !aliases.isEmpty() || !optionals.isEmpty();
+    }
+
+    /**
+     * Puts each value under the key that Gson reads. A field without a value takes an undeclared
+     * key that differs only in case or underscores. An absent Optional of a record becomes empty.
+     */
+    void align(Map<String, JsonElement> object) {
+        aliases.forEach((alias, name) -> object.computeIfAbsent(name, absent -> object.get(alias)));
+        List<String> unknown = new ArrayList<>(object.keySet());
+        unknown.removeAll(declared);
+        List<String> missing = new ArrayList<>();
+        keys.forEach(
+                (name, own) -> {
+                    boolean isAbsent = own.stream().noneMatch(object::containsKey);
+                    if (isAbsent && !takeSimilar(object, name, unknown)) {
+                        missing.add(name);
+                    }
+                });
+        if (Tolerance.current() == Tolerance.NEW_ANSWER
+                && !unknown.isEmpty()
+                && !missing.isEmpty()) {
+            String text = "the field %s is missing, and the key %s is unknown, at path $";
+            throw new JsonParseException(
+                    text.formatted(String.join(", ", missing), String.join(", ", unknown)));
+        }
+        optionals.forEach(name -> object.putIfAbsent(name, JsonNull.INSTANCE));
+    }
+
+    private boolean takeSimilar(
+            Map<String, JsonElement> object, String name, List<String> unknown) {
+        for (String key : unknown) {
+            boolean isOfField =
+                    isSimilar(key, name)
+                            || aliases.entrySet().stream()
+                                    .anyMatch(
+                                            alias ->
+                                                    alias.getValue().equals(name)
+                                                            && isSimilar(key, alias.getKey()));
+            if (isOfField) {
+                object.put(name, object.get(key));
+                return unknown.remove(key);
+            }
+        }
+        return false;
+    }
+
+    private static boolean isSimilar(String key, String name) {
+        return key.replace("_", "").equalsIgnoreCase(name.replace("_", ""));
+    }
+}
