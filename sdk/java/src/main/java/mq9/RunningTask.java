@@ -120,6 +120,23 @@ public final class RunningTask {
         return (T) message().load(type.type);
     }
 
+    /**
+     * Whether an earlier run has passed this code, for example to log only once. It is false inside
+     * a step. No durable call may depend on it.
+     */
+    public boolean isReplaying() {
+        if (Scope.stepOf(this) != null) {
+            return false;
+        }
+        Run current = collecting == null ? run : collecting;
+        if (current != null && current.isRepeating()) {
+            return true;
+        }
+        // Without a journal, only the questions show how far an earlier run has come.
+        boolean hasNewWork = current != null && current.hasNewWork && current.waits.isDurable();
+        return !hasNewWork && snapshot.hasUnusedAnswers();
+    }
+
     /** What an earlier run has saved, or null. */
     public <T> T snapshot(Class<T> type) {
         return Json.restored(readSnapshot(), type, link.isSealed());
@@ -859,7 +876,7 @@ public final class RunningTask {
             own.ending.pause(mismatch);
         } else if (failure != null) {
             failure = own.ending.recordFailure(failure);
-        } else if (snapshot.answered.stream().anyMatch(each -> !each.isUsed && !each.isSaved)) {
+        } else if (snapshot.hasUnusedAnswers()) {
             Connection.log(
                     "a task ends without using all of its answers: its questions have changed",
                     null);

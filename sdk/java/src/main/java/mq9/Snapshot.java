@@ -140,6 +140,10 @@ final class Snapshot {
         answered.removeIf(each -> known.contains(each.row.ref));
     }
 
+    boolean hasUnusedAnswers() {
+        return answered.stream().anyMatch(each -> !each.isUsed && !each.isSaved);
+    }
+
     long nextRef() {
         return answered.stream().mapToLong(each -> each.row.ref).max().orElse(0) + 1;
     }

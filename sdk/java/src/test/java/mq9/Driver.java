@@ -238,6 +238,8 @@ final class Driver {
             case "approve":
                 return ((RunningTask) target)
                         .approve(args.get(0), approveOptions(new Fields(options)));
+            case "is_replaying":
+                return ((RunningTask) target).isReplaying();
             case "last_answer":
                 Object asked = args.isEmpty() ? options.get("name") : args.get(0);
                 return asked == null

@@ -16,6 +16,7 @@ import java.util.Date;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Optional;
 import java.util.TimeZone;
 import java.util.TreeMap;
@@ -57,7 +58,7 @@ final class Habits {
     }
 
     static void checkEqual(Object expected, Object found) {
-        check(expected.equals(found), "expected " + expected + ", found " + found);
+        check(Objects.equals(expected, found), "expected " + expected + ", found " + found);
     }
 
     /** A replay must wait for an item whose thread stands before a lock of the client. */

@@ -33,6 +33,8 @@ final class Runs implements WorkFunction {
         }
     }
 
+    private record Booking(String name, int nights) {}
+
     /** A replay check whose runs the suite controls. */
     static final class Check {
         private final CompletableFuture<List<ReplayReport>> reports;
@@ -158,6 +160,16 @@ final class Runs implements WorkFunction {
                                             stepOptions(request),
                                             Runs.<Long>unchecked(
                                                     () -> tryOnce("try", actor, name)));
+            case "ask" -> {
+                if (!options.remove("type", "booking")) {
+                    Driver.answer(request, task);
+                    return;
+                }
+                AskOptions rules = Driver.options(new AskOptions(), options);
+                result =
+                        Json.normalized(
+                                task.ask(request.args().get(0), Booking.class, rules), "answer");
+            }
             case "race" -> result = race(task, request.args());
             case "on_abort" ->
                     task.onAbort(

@@ -33,6 +33,7 @@ final class Simulations {
         errorReachesTheCallerByDefault();
         errorUsesTheAttemptsOfItsStep();
         caughtErrorIsNotTriedAgain();
+        replayIsSilent();
     }
 
     private static void cancellation() {
@@ -145,6 +146,28 @@ final class Simulations {
                             }
                         });
         checkEqual("java.lang.AssertionError: try 3", simulation.run("go").result(String.class));
+    }
+
+    private static void replayIsSilent() {
+        List<String> lines = new ArrayList<>();
+        java.util.function.Consumer<String> log =
+                line -> {
+                    if (!RunningTask.current().isReplaying()) {
+                        lines.add(line);
+                    }
+                };
+        WorkFunction order =
+                task -> {
+                    log.accept("begun");
+                    task.approve("Pay?");
+                    log.accept("approved");
+                    task.step("pay", () -> log.accept("paying"));
+                    task.sleep("delivery", DAY);
+                    log.accept("delivered");
+                    return null;
+                };
+        checkEqual(3, new Simulation(order).answer("Pay?", true).run("go").runs());
+        checkEqual(List.of("begun", "approved", "paying", "delivered"), lines);
     }
 
     private static void caughtErrorIsNotTriedAgain() {
