@@ -42,24 +42,24 @@ internal sealed class WorkerService<
 ) : BackgroundService
     where THandler : IMq9Handler
 {
-    private Consumer? _worker;
+    private static readonly TimeSpan Pause = TimeSpan.FromMilliseconds(200);
 
+    private volatile Consumer? _worker;
+
+    private Mq9Client Client =>
+        services.GetService<Mq9Client>()
+        ?? throw new InvalidOperationException("A worker needs a client: call AddMq9.");
+
+    private CancellationToken HostStopping =>
+        services.GetRequiredService<IHostApplicationLifetime>().ApplicationStopping;
+
+    /// <summary>Without a connection, the worker begins later, and the host starts.</summary>
     public override async Task StartAsync(CancellationToken cancellationToken)
     {
-        var client =
-            services.GetService<Mq9Client>()
-            ?? throw new InvalidOperationException("A worker needs a client: call AddMq9.");
-        var worker = _worker = client.Work(
-            await openMailbox(client, cancellationToken).ConfigureAwait(false),
-            HandleAsync,
-            options
-        );
-        var grace = services.GetService<IOptions<HostOptions>>()?.Value.ShutdownTimeout;
-
-        // The host stops its services one after another, but all workers must stop fetching at once.
-        services
-            .GetRequiredService<IHostApplicationLifetime>()
-            .ApplicationStopping.Register(() => _ = worker.FinishAsync(grace));
+        if (Client.Health.IsConnected)
+        {
+            await StartWorkerAsync(cancellationToken).ConfigureAwait(false);
+        }
         await base.StartAsync(cancellationToken).ConfigureAwait(false);
     }
 
@@ -77,8 +77,45 @@ internal sealed class WorkerService<
         await base.StopAsync(cancellationToken).ConfigureAwait(false);
     }
 
-    protected override Task ExecuteAsync(CancellationToken stoppingToken) =>
-        _worker!.WaitAsync(stoppingToken);
+    protected override async Task ExecuteAsync(CancellationToken stoppingToken)
+    {
+        while (_worker is null && !HostStopping.IsCancellationRequested)
+        {
+            await StartWorkerLaterAsync().ConfigureAwait(false);
+        }
+        await (_worker?.WaitAsync(stoppingToken) ?? Task.CompletedTask).ConfigureAwait(false);
+    }
+
+    /// <summary>Starts the worker after a pause, unless the broker is still down.</summary>
+    private async Task StartWorkerLaterAsync()
+    {
+        try
+        {
+            await Task.Delay(Pause, HostStopping).ConfigureAwait(false);
+            if (Client.Health.State != Mq9ConnectionState.Reconnecting)
+            {
+                await StartWorkerAsync(HostStopping).ConfigureAwait(false);
+            }
+        }
+        catch (UnavailableException failure) when (failure.Retryable)
+        {
+            // The client has logged why.
+        }
+        catch (OperationCanceledException) when (HostStopping.IsCancellationRequested)
+        {
+            // The host needs no worker any more.
+        }
+    }
+
+    private async Task StartWorkerAsync(CancellationToken cancellation)
+    {
+        var address = await openMailbox(Client, cancellation).ConfigureAwait(false);
+        var worker = _worker = Client.Work(address, HandleAsync, options);
+        var grace = services.GetService<IOptions<HostOptions>>()?.Value.ShutdownTimeout;
+
+        // The host stops its services one after another, but all workers must stop fetching at once.
+        HostStopping.Register(() => _ = worker.FinishAsync(grace));
+    }
 
     private async Task<object?> HandleAsync(RunningTask task, CancellationToken cancellation)
     {

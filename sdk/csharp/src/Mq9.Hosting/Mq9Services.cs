@@ -51,7 +51,11 @@ public interface IMq9Handler<TInput, TResult> : IMq9Handler
 public static class Mq9Services
 {
     /// <summary>Adds one <see cref="Mq9Client"/> for the whole program. It writes to the log of the host.</summary>
-    /// <remarks>The client connects before all hosted services start, and drains after they have stopped.</remarks>
+    /// <remarks>
+    /// The client connects before all hosted services start, unless it has the option
+    /// <see cref="ConnectOptions.ConnectInBackground"/>. It drains after they have stopped. It is
+    /// also the service <see cref="IMq9Client"/>.
+    /// </remarks>
     /// <param name="services">Those of the host.</param>
     /// <param name="servers">
     /// URLs with commas between them. By default the variable MQ9_URL, or the broker on this machine.
@@ -80,6 +84,7 @@ public static class Mq9Services
     {
         return services
             .AddHostedService<ClientService>()
+            .AddSingleton<IMq9Client>(provider => provider.GetRequiredService<Mq9Client>())
             .AddSingleton(provider =>
             {
                 var options = configure(provider);

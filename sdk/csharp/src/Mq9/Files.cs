@@ -210,6 +210,7 @@ public sealed partial class Mq9Client
         }
         var files = new FileFields();
         var input = files.Collect(() => message.Frozen(Values));
+        input = input with { LiteralJson = files.Collect(() => LiteralJsonOf(message, input)) };
         if (files.IsEmpty)
         {
             return input;
@@ -219,7 +220,21 @@ public sealed partial class Mq9Client
         var (json, header) = await files
             .StoreAsync(marked, uploads, cancellation)
             .ConfigureAwait(false);
-        return input.WithHeader(FileFields.Header, header) with { Value = json };
+        return input.WithHeader(FileFields.Header, header) with
+        {
+            Value = json,
+            LiteralJson = input.LiteralJson is { } literal ? files.WithReferences(literal) : null,
+        };
+    }
+
+    private string? LiteralJsonOf(Outgoing message, Outgoing frozen)
+    {
+        if (message.Parent is null || message.Value is string or byte[])
+        {
+            return null;
+        }
+        var literal = Values.Literal.Encode(message.Value, []).Span;
+        return literal.SequenceEqual((byte[])frozen.Value!) ? null : Encoding.UTF8.GetString(literal);
     }
 
     /// <summary>The agent of a subtask is chosen when the broker stores it, so its files stay with the parent.</summary>

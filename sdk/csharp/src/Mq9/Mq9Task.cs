@@ -156,7 +156,7 @@ public sealed record TaskPage(IReadOnlyList<Mq9TaskStatus> Tasks, string? Next);
 /// The id of a sealed task also names its agent and its first message. The client then accepts only values that this agent has
 /// sealed for this task, and throws NOT_SEALED for all others.
 /// </remarks>
-public sealed partial class Mq9Task
+public sealed partial class Mq9Task : IMq9Task
 {
     internal static readonly TimeSpan Wait = TimeSpan.FromSeconds(30); // one TASK.GET waits so long
 

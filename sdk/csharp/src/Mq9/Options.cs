@@ -33,6 +33,13 @@ public sealed record ConnectOptions
         init => field = Clock.Bounded(value);
     } = TimeSpan.FromSeconds(5);
 
+    /// <summary>Connecting returns at once, so that a program can start without a broker.</summary>
+    /// <remarks>
+    /// The client dials as after a lost connection, and calls wait until their deadline. A wrong
+    /// address or password then shows only in the log and in <see cref="Mq9Client.Health"/>.
+    /// </remarks>
+    public bool ConnectInBackground { get; init; }
+
     /// <summary>The attempts for each address after the connection is lost; unlimited by default, and if negative.</summary>
     public int? ReconnectAttempts
     {

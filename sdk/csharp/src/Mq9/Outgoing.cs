@@ -23,6 +23,12 @@ internal sealed record Outgoing(
     /// <summary>The running task that submits this message as a subtask.</summary>
     public TaskLink? Parent { get; init; }
 
+    /// <summary>Of a subtask: its JSON as release 0.10 has written it, if that differs.</summary>
+    public string? LiteralJson { get; init; }
+
+    /// <summary>Whether the value is <see cref="LiteralJson"/>.</summary>
+    public bool IsLiteral { get; init; }
+
     /// <summary>The task whose input this message replaces.</summary>
     public string? Corrects { get; init; }
 

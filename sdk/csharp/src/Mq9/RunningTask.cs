@@ -50,6 +50,17 @@ public sealed partial class RunningTask
     /// <summary>Whether this or an earlier run has saved a value other than null.</summary>
     public bool HasSnapshot => ReadSnapshot() is not null;
 
+    /// <summary>Whether an earlier run has passed this code, for example to log only once.</summary>
+    /// <remarks>It is false inside a step. No durable call may depend on it.</remarks>
+    public bool IsReplaying =>
+        Scope.StepOf(this) is null
+        && ((_collecting ?? _run) is { IsRepeating: true } || IsBeforeEarlierQuestion);
+
+    /// <summary>Without a journal, only the questions show how far an earlier run has come.</summary>
+    private bool IsBeforeEarlierQuestion =>
+        _run is not { HasNewWork: true, Waits.IsDurable: true }
+        && _snapshot.Answered.Exists(each => !each.IsUsed && !each.IsSaved);
+
     /// <summary>Names the running step for other systems, as their idempotency key: the same in each try and each run.</summary>
     public string StepKey =>
         Scope.KeysOf(this)?.Own

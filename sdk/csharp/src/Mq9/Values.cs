@@ -56,6 +56,7 @@ internal sealed class Values
     private readonly JsonSerializerOptions _options;
     private readonly bool _hasReflection;
     private readonly JsonSerializerOptions? _given;
+    private readonly ConcurrentDictionary<Type, JsonTypeInfo> _writers = [];
     private readonly ConcurrentDictionary<JsonPropertyInfo, bool> _misspelled = []; // and logged
 
     [UnconditionalSuppressMessage(
@@ -72,7 +73,12 @@ internal sealed class Values
     {
         _given = options is null ? null : new(options);
         _options = options is null
-            ? new(JsonSerializerDefaults.Web) { IncludeFields = true, MaxDepth = DepthMax }
+            ? new(JsonSerializerDefaults.Web)
+            {
+                IncludeFields = true,
+                MaxDepth = DepthMax,
+                AllowOutOfOrderMetadataProperties = true, // others put "$type" anywhere
+            }
             : new(options);
         if (_options.TypeInfoResolver is null && JsonSerializer.IsReflectionEnabledByDefault)
         {
@@ -95,7 +101,10 @@ internal sealed class Values
     }
 
     /// <summary>The rules for the digests of calls. Their output must never change.</summary>
-    public Values ForDigests => field ??= new(_given, isForDigests: true);
+    public Values ForDigests => field ??= new(_given, isForDigests: true) { IsLiteral = true };
+
+    /// <summary>The rules with which release 0.10 has written payloads and questions.</summary>
+    public Values Literal => field ??= new(_given) { IsLiteral = true };
 
     /// <summary>The rules for an answer that no run has read: they refuse typing errors.</summary>
     public Values ForNewAnswers => field ??= new(_given) { RefusesTypos = true };
@@ -105,9 +114,15 @@ internal sealed class Values
 
     private bool RefusesTypos { get; init; }
 
+    /// <summary>A set keeps the order that it has, and a value does not name its type.</summary>
+    private bool IsLiteral { get; init; }
+
     /// <summary>The rules for the results of steps.</summary>
     public StepResults Results =>
-        field ??= new(this, new(ResultContracts.Extend(_options, _hasReflection)));
+        field ??= new(
+            this,
+            new(ResultContracts.Extend(_options, _hasReflection)) { IsLiteral = true }
+        );
 
     /// <summary>The value that the sender has sent: text, bytes, null, or a JsonElement.</summary>
     public static object? Decode(
@@ -291,6 +306,54 @@ internal sealed class Values
                 $"the client does not know the type {type.Name}: add it to a JsonSerializerContext, and set ConnectOptions.Json"
             );
 
+    /// <inheritdoc cref="UnorderedSets.Sorted"/>
+    public string? Sorted(JsonElement json, object? value) =>
+        new UnorderedSets(_options).Sorted(json, value);
+
+    /// <summary>
+    /// Only the contract of a base type writes the name that its <c>[JsonDerivedType]</c> declares.
+    /// </summary>
+    private JsonTypeInfo WriterOf(Type type) =>
+        IsLiteral
+            ? TypeInfo(type)
+            : _writers.GetOrAdd(type, each => NamingBaseOf(each) ?? TypeInfo(each));
+
+    [UnconditionalSuppressMessage(
+        "Trimming",
+        "IL2070",
+        Justification = "An interface with a contract is not trimmed."
+    )]
+    private JsonTypeInfo? NamingBaseOf(Type type)
+    {
+        List<Type> bases = [];
+        for (var each = type; each is not null; each = each.BaseType)
+        {
+            bases.Add(each);
+        }
+        return bases
+            .Concat(type.GetInterfaces())
+            .Where(ResultContracts.IsOfProgram)
+            .Select(UnionOf)
+            .FirstOrDefault(contract =>
+                contract?.PolymorphismOptions?.DerivedTypes.Any(derived =>
+                    derived.DerivedType == type && derived.TypeDiscriminator is not null
+                ) == true
+            );
+    }
+
+    private JsonTypeInfo? UnionOf(Type type)
+    {
+        try
+        {
+            return _options.TryGetTypeInfo(type, out var contract) ? contract : null;
+        }
+        catch (Exception failure)
+            when (failure is InvalidOperationException or NotSupportedException or ArgumentException)
+        {
+            return null; // a base type needs no JSON form of its own
+        }
+    }
+
     /// <summary>Those of the program come first, so they have priority.</summary>
     private static void AddConverters(IList<JsonConverter> converters)
     {
@@ -348,9 +411,13 @@ internal sealed class Values
             JsonSerializer.Serialize(
                 writer,
                 value,
-                TypeInfo(value is null or JsonNode ? typeof(JsonNode) : value.GetType())
+                WriterOf(value is null or JsonNode ? typeof(JsonNode) : value.GetType())
             );
-            return buffer.WrittenMemory;
+            var mayHaveSets = !IsLiteral && buffer.WrittenSpan.Contains((byte)'[');
+            var json = mayHaveSets ? TryParse(buffer.WrittenSpan) : null;
+            return json is not null && Sorted(json.Value, value) is { } sorted
+                ? Encoding.UTF8.GetBytes(sorted)
+                : buffer.WrittenMemory;
         }
         catch (Exception failure)
             when (failure

@@ -44,6 +44,9 @@ internal static class Habits
         await Approvals.RunAllAsync();
         await StoredValues.RunAllAsync();
         await ExactValues.RunAllAsync();
+        DeclaredValues.Run();
+        await DeclaredValues.ReplayWithSetsAsync();
+        await Operations.SilentReplayAsync();
         await ExplicitForms.RunAllAsync();
         await LoopRounds.RunAllAsync();
         await using var client = await Mq9Client.ConnectAsync(null, Quiet);
@@ -67,7 +70,9 @@ internal static class Habits
             ExplicitForms.PassingErrorInTheLoopAsync,
             ExplicitForms.PauseNamesTheArgumentAsync,
             OrderAfterLookupAsync,
+            DeclaredValues.OlderSubtasksAsync,
             Operations.HostAsync,
+            Operations.HostBeforeItsBrokerAsync,
             Operations.HangingProviderAsync,
             Operations.UnobservedActivityAsync,
             Operations.LoopTraceAsync,

@@ -63,7 +63,7 @@ internal static class Mapping
                     { Name: "options" } => ToOptions(unused, parameter.ParameterType),
                     _ => unused.Remove(Key(parameter.Name!), out var value)
                         ? To(value, parameter.ParameterType)
-                        : parameter.DefaultValue,
+                        : DefaultOf(parameter),
                 }
             )
             .ToArray();
@@ -163,6 +163,9 @@ internal static class Mapping
         }
         return error;
     }
+
+    private static object? DefaultOf(ParameterInfo parameter) =>
+        parameter.HasDefaultValue ? parameter.DefaultValue : null;
 
     /// <summary>What the names of one thing have in common in both languages.</summary>
     private static string Key(string name) =>

@@ -1,9 +1,12 @@
 using System.Collections.Concurrent;
 using System.Diagnostics;
+using System.Net;
+using System.Net.Sockets;
 using Microsoft.Extensions.DependencyInjection;
 using Microsoft.Extensions.Diagnostics.HealthChecks;
 using Microsoft.Extensions.Hosting;
 using Mq9.Hosting;
+using Mq9.Testing;
 using static Mq9.Tests.Habits;
 
 namespace Mq9.Tests;
@@ -39,6 +42,56 @@ internal static class Operations
 
         await host.StopAsync();
         Equal((await checks.CheckHealthAsync()).Entries["mq9"].Description, "closed");
+    }
+
+    /// <summary>The host starts, and its agent works once the port leads to the broker.</summary>
+    public static async Task HostBeforeItsBrokerAsync(Mq9Client client, string box)
+    {
+        using var port = new Socket(SocketType.Stream, ProtocolType.Tcp);
+        port.Bind(new IPEndPoint(IPAddress.Loopback, 0)); // it refuses until it listens
+        var url = $"nats://127.0.0.1:{((IPEndPoint)port.LocalEndPoint!).Port}";
+        var builder = Host.CreateEmptyApplicationBuilder(null);
+        builder.Services.AddMq9(url, Quiet with { ConnectInBackground = true });
+        builder.Services.AddMq9Agent<Pricing>("late.pricing", "").AddMq9Worker<Pricing>(box);
+        using var host = builder.Build();
+        await host.StartAsync();
+        var caller = host.Services.GetRequiredService<IMq9Client>();
+        Equal((caller.Health.State, caller.Health.Reconnects), (Mq9ConnectionState.Reconnecting, 0));
+
+        var submitting = caller.SubmitAsync(box, new Order("Paris", 2, DayOfWeek.Monday));
+        port.Listen();
+        var broker = new Uri(Environment.GetEnvironmentVariable("MQ9_URL")!);
+        using var near = new NetworkStream(await port.AcceptAsync(), ownsSocket: true);
+        using var far = new TcpClient(broker.Host, broker.Port);
+        _ = Task.WhenAll(near.CopyToAsync(far.GetStream()), far.GetStream().CopyToAsync(near));
+        Equal(await (await submitting).ResultAsync<int>(), 160);
+        await client.AgentWatchAsync("late.pricing").FirstAsync(each => each.Changed.Count > 0);
+        await host.StopAsync();
+    }
+
+    /// <summary>A log that is silent in a replay has each line once.</summary>
+    public static async Task SilentReplayAsync()
+    {
+        List<string> lines = [];
+        var simulation = new Simulation { Answers = { ["Pay?"] = [true] } };
+        Equal((await simulation.RunAsync(OrderAsync, "")).Runs, 3);
+        Equal(string.Join(' ', lines), "begun approved paying delivered");
+
+        async Task OrderAsync(RunningTask task, CancellationToken stop)
+        {
+            await LogAsync("begun");
+            await task.ApproveAsync("Pay?", null, stop);
+            await LogAsync("approved");
+            await task.StepAsync("pay", _ => LogAsync("paying"), null, stop);
+            await task.SleepAsync("delivery", TimeSpan.FromDays(1), stop);
+            await LogAsync("delivered");
+        }
+
+        Task LogAsync(string line)
+        {
+            lines.AddRange(RunningTask.Current!.IsReplaying ? [] : [line]);
+            return Task.CompletedTask;
+        }
     }
 
     /// <summary>A provider that hangs ends with the connect timeout.</summary>

@@ -139,6 +139,15 @@ internal sealed class ScriptedRuns(string worker, bool readsSnapshot)
                     Mapping.To<StepOptions>(options),
                     stop
                 );
+            case "ask" when $"{options["type"]}" == "booking" && options.Remove("type"):
+                var booking = await task.AskAsync<Booking>(
+                    name,
+                    Mapping.To<AskOptions>(options),
+                    stop
+                );
+                return JsonSerializer.SerializeToElement(booking, JsonSerializerOptions.Web);
+            case "is_replaying":
+                return task.IsReplaying;
             case "on_abort":
                 await task.OnAbortAsync(
                     name,
@@ -193,6 +202,8 @@ internal sealed class ScriptedRuns(string worker, bool readsSnapshot)
             ),
             _ => new ScriptedError(text),
         };
+
+    private sealed record Booking(string Name, int Nights = 1);
 
     /// <summary>A declared type that can write any value, but reads only an integer.</summary>
     [JsonConverter(typeof(IntegerConverter))]

@@ -9,6 +9,9 @@ internal sealed record FanOutPlan<TItem>(string Name, TItem[] Items, string[] Ke
     private const int KeyDigits = 12;
     private const int ItemsMax = 50_000; // the broker's limit for the rows of a task
 
+    /// <summary>What identifies each item.</summary>
+    private object?[] Identities { get; init; } = [];
+
     /// <summary>Throws INVALID_REQUEST before any item has started.</summary>
     public static FanOutPlan<TItem> Of(
         Values values,
@@ -30,28 +33,36 @@ internal sealed record FanOutPlan<TItem>(string Name, TItem[] Items, string[] Ke
             );
         }
         var keyOf = options?.Key ?? (item => item);
-        var keys = Array.ConvertAll(listed, item => Digest(values, keyOf(item)));
+        var identities = Array.ConvertAll(listed, item => keyOf(item));
+        var keys = Array.ConvertAll(identities, each => Digest(InputOf(values, each).Sorted));
         if (options?.Key is not null)
         {
             CheckUnique(name, keys);
         }
-        return new(name, listed, keys, options?.Limit ?? listed.Length);
+        return new(name, listed, keys, options?.Limit ?? listed.Length) { Identities = identities };
     }
 
     /// <summary>The index of the item for each recorded key. Null if the items differ.</summary>
-    /// <remarks>A release without a Key has recorded the digests of the whole items.</remarks>
+    /// <remarks>
+    /// A release without a Key has recorded the digests of the whole items, and mq9 0.10 those of
+    /// unsorted sets.
+    /// </remarks>
     public int[]? IndexesFor(Values values, string[] recorded) =>
-        Match(Keys, recorded) ?? Match(DigestsWithoutKey(values), recorded);
+        Match(Keys, recorded)
+        ?? MatchInEitherForm(values, Identities, recorded)
+        ?? MatchInEitherForm(values, [.. Items.Cast<object?>()], recorded);
 
-    private string[] DigestsWithoutKey(Values values)
+    private static int[]? MatchInEitherForm(Values values, object?[] keys, string[] recorded)
     {
         try
         {
-            return Array.ConvertAll(Items, item => Digest(values, item));
+            var inputs = Array.ConvertAll(keys, key => InputOf(values, key));
+            return Match(Array.ConvertAll(inputs, each => Digest(each.Sorted)), recorded)
+                ?? Match(Array.ConvertAll(inputs, each => Digest(each.Literal)), recorded);
         }
         catch (RequestException)
         {
-            return Keys; // items without JSON have always had a Key
+            return null; // items without JSON have always had a Key
         }
     }
 
@@ -67,12 +78,14 @@ internal sealed record FanOutPlan<TItem>(string Name, TItem[] Items, string[] Ke
         return Array.ConvertAll(recorded, key => indexes[key].Dequeue());
     }
 
-    private static string Digest(Values values, object? key)
+    private static string Digest(byte[] input) =>
+        Convert.ToHexStringLower(SHA256.HashData(input))[..KeyDigits];
+
+    private static InputForms InputOf(Values values, object? key)
     {
         try
         {
-            var hash = SHA256.HashData(CallInput.Of(values, key));
-            return Convert.ToHexStringLower(hash)[..KeyDigits];
+            return CallInput.FormsOf(values, key);
         }
         catch (RequestException)
         {

@@ -166,6 +166,12 @@ internal sealed class Connection : ILinkEvents
         // A mistake in a file is an error also if this server does not ask for it.
         Login.CheckFiles(_options);
         _ = _tls.For(_servers.Configured()[0]);
+        if (_options.ConnectInBackground)
+        {
+            _monitor.OnFirstDial();
+            _running = DialAndRunAsync();
+            return;
+        }
         using var canceled = CancellationTokenSource.CreateLinkedTokenSource(
             cancellation,
             _closing.Token
@@ -184,6 +190,28 @@ internal sealed class Connection : ILinkEvents
         }
         OnLink(link);
         _running = RunAsync(link);
+    }
+
+    private async Task DialAndRunAsync() =>
+        await RunAsync(await ReconnectAsync(announced: null).ConfigureAwait(false))
+            .ConfigureAwait(false);
+
+    /// <summary>Returns null if the client is closed, or has used up its attempts.</summary>
+    private async Task<Link?> ReconnectAsync(Task<Server[]>? announced)
+    {
+        var race = new Race(_options, _tls, this, _log)
+        {
+            Attempts = _options.ReconnectAttempts ?? long.MaxValue,
+            IsReconnect = true,
+            OnAttemptFailed = _monitor.OnDialFailed,
+        };
+        var link = await race.RunAsync(_servers.Configured(), announced, _closing.Token)
+            .ConfigureAwait(false);
+        if (link is not null)
+        {
+            OnLink(link);
+        }
+        return link;
     }
 
     /// <summary>Reconnects whenever the link is lost.</summary>
@@ -215,23 +243,7 @@ internal sealed class Connection : ILinkEvents
                 _monitor.OnMoved(next.Server);
                 continue;
             }
-            var attempts = _options.ReconnectAttempts ?? long.MaxValue;
-            var race = new Race(_options, _tls, this, _log)
-            {
-                Attempts = attempts,
-                IsReconnect = true,
-                OnAttemptFailed = _monitor.OnDialFailed,
-            };
-            link = await race.RunAsync(
-                    _servers.Configured(),
-                    _servers.AnnouncedAsync(),
-                    _closing.Token
-                )
-                .ConfigureAwait(false);
-            if (link is not null)
-            {
-                OnLink(link);
-            }
+            link = await ReconnectAsync(_servers.AnnouncedAsync()).ConfigureAwait(false);
         }
         _hasGivenUp = !IsClosed;
         _monitor.OnClosed();

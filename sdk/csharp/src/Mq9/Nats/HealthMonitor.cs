@@ -12,6 +12,7 @@ internal sealed class HealthMonitor(string names, Action<Mq9Health>? onChange, L
 {
     private readonly Lock _gate = new(); // protects the next fields
     private readonly Dictionary<Server, string> _causes = []; // of the present outage
+    private bool _wasConnected;
     private Task _delivery = Task.CompletedTask;
     private volatile Mq9Health _health = new(
         Mq9ConnectionState.Closed,
@@ -26,13 +27,23 @@ internal sealed class HealthMonitor(string names, Action<Mq9Health>? onChange, L
     /// <summary>Ends when the function of the program has got all changes so far.</summary>
     public Task Delivery => _delivery;
 
+    /// <summary>The program runs while the client dials for the first time.</summary>
+    public void OnFirstDial()
+    {
+        lock (_gate)
+        {
+            _health = Entering(Mq9ConnectionState.Reconnecting);
+        }
+    }
+
     public void OnConnected(Server server)
     {
         bool isReconnect;
         bool hasWarned;
         lock (_gate)
         {
-            isReconnect = _health.State == Mq9ConnectionState.Reconnecting;
+            isReconnect = _wasConnected;
+            _wasConnected = true;
             hasWarned = _causes.Count > 0;
             _causes.Clear();
             var reconnects = _health.Reconnects + (isReconnect ? 1 : 0);

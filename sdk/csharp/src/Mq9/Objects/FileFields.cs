@@ -12,6 +12,7 @@ internal sealed class FileFields
     private const int FilesMax = 32; // the limit of the broker
 
     private readonly OrderedDictionary<Mq9File, string> _marks = []; // JSON that stands for each file until it is stored
+    private readonly Dictionary<string, string> _references = []; // JSON, by their marks
 
     /// <summary>The serializer gives a converter no context, so it finds its files here.</summary>
     [field: ThreadStatic]
@@ -101,8 +102,12 @@ internal sealed class FileFields
                 MediaType = file.MediaType,
             };
             entries.Add($"{reference.HeaderValue} {reference.Mailbox}");
-            json = json.Replace(mark, reference.ToJson().ToJsonString());
+            _references[mark] = reference.ToJson().ToJsonString();
         }
-        return (Encoding.UTF8.GetBytes(json), string.Join(',', entries));
+        return (Encoding.UTF8.GetBytes(WithReferences(json)), string.Join(',', entries));
     }
+
+    /// <summary>Replaces the marks of the files that <see cref="StoreAsync"/> has stored.</summary>
+    public string WithReferences(string json) =>
+        _references.Aggregate(json, (text, each) => text.Replace(each.Key, each.Value));
 }

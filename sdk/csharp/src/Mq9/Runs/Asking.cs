@@ -22,7 +22,7 @@ internal sealed class Asking<T>(Run run, object? value, AskOptions options)
             "nobody can answer, because the message was not sent with SubmitAsync"
         );
 
-    private readonly JsonElement _question = run.Link.Client.Values.ToJson(value, "question");
+    private readonly JsonElement _question = QuestionOf(run, value, options.Name);
 
     private Values Values => run.Link.Client.Values;
 
@@ -60,6 +60,24 @@ internal sealed class Asking<T>(Run run, object? value, AskOptions options)
             var refusal = run.Link.IsSealed ? Answers<T>.Unfit : Answers.RefusalOf(answer);
             (_rules ??= [])["refusal"] = Wire.Reason(refusal);
         }
+    }
+
+    /// <summary>The JSON of a question. One that release 0.10 has asked keeps its form.</summary>
+    private static JsonElement QuestionOf(Run run, object? value, string? name)
+    {
+        var (values, snapshot) = (run.Link.Client.Values, run.Owner.Stored);
+        var question = values.ToJson(value, "question");
+        if (!JsonEdits.IsContainer(question))
+        {
+            return question;
+        }
+        var literal = values.Literal.ToJson(value, "question");
+        var wasAsked =
+            snapshot
+                .Answered.Append(snapshot.Interrupted)
+                .Any(each => each is not null && JsonElement.DeepEquals(each.Question, literal))
+            || run.HasRecordOf(Kind.Answer, name ?? CallNames.Question, CallInput.Of(literal));
+        return wasAsked ? literal : question;
     }
 
     private Call NewCall()

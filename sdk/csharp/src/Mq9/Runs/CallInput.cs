@@ -4,6 +4,11 @@ using System.Text.Json;
 
 namespace Mq9.Runs;
 
+/// <summary>The input of a call, and the form in which release 0.10 has recorded it.</summary>
+/// <param name="Sorted">Its unordered sets have a fixed order.</param>
+/// <param name="Literal">They have the order of this process.</param>
+internal sealed record InputForms(byte[] Sorted, byte[] Literal);
+
 /// <summary>The input of a call as bytes that are equal for equal values, also in another process and another language.</summary>
 /// <remarks>The JSON writer of .NET escapes more characters than the others do, and keeps the spelling of numbers.</remarks>
 internal static class CallInput
@@ -16,6 +21,16 @@ internal static class CallInput
     /// </summary>
     public static byte[] Of(Values values, object? value) =>
         Of(RowValue.Of(values.ForDigests, value, "input").Result);
+
+    /// <summary>Returns both forms of the input for a value that can have sets.</summary>
+    public static InputForms FormsOf(Values values, object? value)
+    {
+        var json = RowValue.Of(values.ForDigests, value, "input").Result;
+        var literal = Of(json);
+        return values.ForDigests.Sorted(json, value) is { } sorted
+            ? new(Of(JsonElement.Parse(sorted, Values.Reading)), literal)
+            : new(literal, literal);
+    }
 
     private static string Json(JsonElement value) =>
         value.ValueKind switch

@@ -51,8 +51,9 @@ internal sealed class Cleanup : IEnding
         run.BeginWait(nameof(RunningTask.OnAbortAsync));
         run.Link.NeedsRecipients |= Editions.Has(Editions.KeyWaits);
         run.BecomeDurable();
-        var call = run.Describe(Kind.Cleanup, plan.Name, plan.Input);
-        call.Args = CallArguments.Of(run.Secret, "input", plan.Input);
+        var input = run.InputOf(Kind.Cleanup, plan.Name, plan.Input);
+        var call = run.Describe(Kind.Cleanup, plan.Name, input);
+        call.Args = CallArguments.Of(run.Secret, "input", input);
         (call.Placed, call.IsBare) = (true, false); // it has no outcome for another call to get
         await run.PerformAsync(call, each => StoreAsync(each).WithoutResultAsync(), cancellation)
             .ConfigureAwait(false);

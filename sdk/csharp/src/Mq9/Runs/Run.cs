@@ -267,6 +267,19 @@ internal sealed class Run
         };
     }
 
+    /// <summary>Whether the journal has a call with this input that no call has claimed.</summary>
+    public bool HasRecordOf(string kind, string name, byte[] input)
+    {
+        var call = Describe(kind, name, input);
+        return Dispatcher.With(replay => replay.Index.HasInput(call));
+    }
+
+    /// <summary>The sorted form of an input, unless the journal has the other one.</summary>
+    public byte[]? InputOf(string kind, string name, InputForms? forms) =>
+        forms is not null && forms.Sorted != forms.Literal && HasRecordOf(kind, name, forms.Literal)
+            ? forms.Literal
+            : forms?.Sorted;
+
     /// <summary>Identifies a named branch. It is also the cause of its calls.</summary>
     public long NumberFor(string path) =>
         Convert.ToInt64(CallNames.Digest(Secret, Encoding.UTF8.GetBytes(path))[..ScopeDigits], 16)

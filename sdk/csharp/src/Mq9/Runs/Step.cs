@@ -12,7 +12,7 @@ internal sealed record StepPlan(
     string Name,
     Func<CancellationToken, Task<object?>> Function,
     StepOptions Options,
-    byte[]? Input
+    InputForms? Input
 )
 {
     // Those of the attempts of an agent.
@@ -47,7 +47,7 @@ internal sealed record StepPlan(
             name,
             function,
             options,
-            options.Input is null ? null : CallInput.Of(values, options.Input)
+            options.Input is null ? null : CallInput.FormsOf(values, options.Input)
         );
     }
 
@@ -84,12 +84,13 @@ internal sealed class Step<T>(Run run, StepPlan plan, CancellationToken cancella
             return WithoutRow(await TryWithoutRowsAsync().ConfigureAwait(false));
         }
         run.BecomeDurable();
-        var call = run.Describe(Kind.Step, plan.Name, plan.Input);
-        call.Shape = CallNames.Shape(run.Secret, plan.Input);
-        call.Args = CallArguments.Of(run.Secret, "input", plan.Input);
+        var input = run.InputOf(Kind.Step, plan.Name, plan.Input);
+        var call = run.Describe(Kind.Step, plan.Name, input);
+        call.Shape = CallNames.Shape(run.Secret, input);
+        call.Args = CallArguments.Of(run.Secret, "input", input);
 
         // A text or a number names an item, for example of a set whose order differs between runs.
-        call.Shuffled = plan.Input is [not ((byte)'{' or (byte)'['), ..] && run.KnowsShape(call);
+        call.Shuffled = input is [not ((byte)'{' or (byte)'['), ..] && run.KnowsShape(call);
         call.NamesItem = call.Shuffled && !Link.Place.IsStrict && !run.Store.MayHaveRowsOfOldInput;
         var result = await run.PerformAsync(
                 call,
@@ -322,7 +323,7 @@ internal sealed class Step<T>(Run run, StepPlan plan, CancellationToken cancella
             run.Waits.Over,
             _cancellation
         );
-        var keys = Scope.KeysOf(run.Owner)?.Nested(plan.Name, plan.Input);
+        var keys = Scope.KeysOf(run.Owner)?.Nested(plan.Name, plan.Input?.Sorted);
         for (var number = 1; ; number++)
         {
             try

@@ -31,6 +31,7 @@ internal sealed class Subtasks(Run run)
         .DefaultIfEmpty()
         .Max();
     private bool _isWatched;
+    private Task<HashSet<string>>? _earlierKeys; // of the children, if a call has needed them
 
     private TaskLink Link => run.Link;
 
@@ -115,10 +116,32 @@ internal sealed class Subtasks(Run run)
         var input = await Client
             .InputOfAsync(given with { Parent = Link }, stop)
             .ConfigureAwait(false);
-        return input.At(
+        input = input.At(
             await Link.RepeatAsync(_ => Client.VerifyAsync(given.Address, stop), stop)
                 .ConfigureAwait(false)
         );
+        return await InRecordedFormAsync(input, stop).ConfigureAwait(false);
+    }
+
+    /// <summary>The message as release 0.10 has written it, if that has submitted it.</summary>
+    /// <remarks>The key of a child has the hash of its payload, which shows the order of sets.</remarks>
+    private async Task<Outgoing> InRecordedFormAsync(Outgoing input, CancellationToken cancellation)
+    {
+        var hasHash = input.Options is { Name: null, MsgId: null or "" };
+        if (input.LiteralJson is not { } json || !hasHash || Link.Current.Attempt == 1)
+        {
+            return input;
+        }
+        var literal = input with { Value = Encoding.UTF8.GetBytes(json), IsLiteral = true };
+        var stem = Stem(literal);
+        if (run.HasRecordOf(Kind.Subtask, input.RowName, Encoding.UTF8.GetBytes(stem)))
+        {
+            return literal;
+        }
+        var keys = await (_earlierKeys ??= KeysOfChildrenAsync(Link.Stopping))
+            .WaitAsync(cancellation)
+            .ConfigureAwait(false);
+        return keys.Any(key => key.Contains(stem, StringComparison.Ordinal)) ? literal : input;
     }
 
     private Task<Found> SubmitNamedAsync(
@@ -129,18 +152,17 @@ internal sealed class Subtasks(Run run)
     {
         CallNames.CheckName(name, "a subtask");
         run.BecomeDurable();
-        var outline = Outline(message);
-        byte[] input =
-        [
-            .. CallInput.Of(Client.Values, message.RowName + message.Selection),
-            (byte)',',
-            .. outline,
-        ];
-        var call = run.Describe(Kind.Subtask, name, input);
+        var recipient = CallInput.Of(Client.Values, message.RowName + message.Selection);
+        var forms = Outline(message);
+        var isOlder = run.HasRecordOf(Kind.Subtask, name, Joined(forms.Literal));
+        var outline = isOlder ? forms.Literal : forms.Sorted;
+        var call = run.Describe(Kind.Subtask, name, Joined(outline));
         (call.Placed, call.Shape) = (true, CallNames.Shape(run.Secret, outline));
         call.IsBare = outline is [] || message.Options.SealFor is not null;
         call.Args = Arguments(call.IsBare ? null : outline, message.RowName + message.Selection);
         return run.PerformAsync(call, OutcomeAsync, cancellation);
+
+        byte[] Joined(byte[] payload) => [.. recipient, (byte)',', .. payload];
 
         async Task<Found> OutcomeAsync(OpenCall opened)
         {
@@ -164,18 +186,18 @@ internal sealed class Subtasks(Run run)
     }
 
     /// <summary>A hash would let the broker guess a sealed payload. One with files has no JSON before their upload.</summary>
-    private byte[] Outline(Outgoing message)
+    private InputForms Outline(Outgoing message)
     {
         try
         {
-            return CallInput.Of(
+            return CallInput.FormsOf(
                 Client.Values,
                 message.Options.SealFor is null ? message.Value : null
             );
         }
         catch (RequestException)
         {
-            return [];
+            return new([], []);
         }
     }
 
@@ -203,7 +225,7 @@ internal sealed class Subtasks(Run run)
     private async Task<Found> SubmitUnnamedAsync(Outgoing given, CancellationToken cancellation)
     {
         var preparing =
-            run.Owner.IsChecking && Outline(given) is []
+            run.Owner.IsChecking && Outline(given).Sorted is []
                 ? run.Waits.HaltAsync<Outgoing>() // it must not upload files
                 : run.Dispatcher.HoldingAsync(() => InputOfAsync(given, cancellation));
         var input = await preparing.ConfigureAwait(false);
@@ -217,7 +239,7 @@ internal sealed class Subtasks(Run run)
         }
         else
         {
-            var json = Outline(given);
+            var json = input.IsLiteral ? Outline(given).Literal : Outline(given).Sorted;
             var payload = json is [] ? CallInput.Of(Values.Default, stem) : json;
             call.Args = Arguments(payload, input.Selection);
         }
@@ -392,22 +414,21 @@ internal sealed class Subtasks(Run run)
         }
     }
 
-    /// <summary>If the child exists, an error would select a fallback beside it.</summary>
-    private async Task NeedKeyIfStartedAsync(string key, CancellationToken cancellation)
+    /// <summary>The keys of the children that the broker has.</summary>
+    private async Task<HashSet<string>> KeysOfChildrenAsync(CancellationToken cancellation)
     {
-        var type = WireJson.Default.TreeReply;
+        var (type, keys) = (WireJson.Default.TreeReply, new HashSet<string>());
         string? after = null;
         do
         {
             var command = new Command("TASK.TREE", new() { ["after"] = after });
             var page = await Link.ReadAsync(command, Link.Name, type, cancellation)
                 .ConfigureAwait(false);
-            if ((page.Tasks ?? []).Any(node => node.Key == key && node.Parent is ""))
-            {
-                Link.NeedsRecipients = true;
-            }
+            var children = (page.Tasks ?? []).Where(node => node.Parent is "");
+            keys.UnionWith(children.Select(node => node.Key ?? ""));
             after = Wire.Optional(page.Next);
         } while (after is not null);
+        return keys;
     }
 
     /// <summary>
@@ -437,7 +458,9 @@ internal sealed class Subtasks(Run run)
         };
         if (input.Options.SealFor is { } recipient && !Client.Sealer.Knows(recipient))
         {
-            await NeedKeyIfStartedAsync(key, cancellation).ConfigureAwait(false);
+            // If the child exists, an error would select a fallback beside it.
+            var keys = await KeysOfChildrenAsync(cancellation).ConfigureAwait(false);
+            Link.NeedsRecipients |= keys.Contains(key);
         }
         var reply = await SendAsync(message, key, isNew, cancellation).ConfigureAwait(false);
         if (isOwn || reply.MailAddress == Link.Address)

@@ -1,0 +1,105 @@
+using System.Collections;
+using System.Collections.Frozen;
+using System.Collections.Immutable;
+using System.Text.Json;
+using System.Text.Json.Serialization.Metadata;
+
+namespace Mq9;
+
+/// <summary>Gives the items of unordered sets a fixed order in JSON.</summary>
+/// <remarks>
+/// The order of a set can differ between processes, and a replay would take the same payload for
+/// another one. This walks through the JSON beside its value, because a converter for sets would
+/// turn off options of the program, such as its <c>JsonNumberHandling</c>.
+/// </remarks>
+internal sealed class UnorderedSets(JsonSerializerOptions options)
+{
+    private static readonly Type[] Definitions =
+    [
+        typeof(HashSet<>),
+        typeof(FrozenSet<>),
+        typeof(ImmutableHashSet<>),
+        typeof(ImmutableHashSet<>.Builder),
+    ];
+
+    /// <summary>Returns the new JSON of a value, or null if it stays as it is.</summary>
+    public string? Sorted(JsonElement json, object? value)
+    {
+        if (value is null || !options.TryGetTypeInfo(value.GetType(), out var contract))
+        {
+            return null;
+        }
+        return (json.ValueKind, contract.Kind, value) switch
+        {
+            (JsonValueKind.Array, JsonTypeInfoKind.Enumerable, IEnumerable items) => InItems(
+                json,
+                items
+            ),
+            (JsonValueKind.Object, JsonTypeInfoKind.Dictionary, IDictionary entries) => InEntries(
+                json,
+                entries
+            ),
+            (JsonValueKind.Object, JsonTypeInfoKind.Object, _) => InMembers(json, value, contract),
+            _ => null,
+        };
+    }
+
+    private static bool IsUnordered(Type? type) =>
+        type is not null
+        && (
+            (type.IsGenericType && Definitions.Contains(type.GetGenericTypeDefinition()))
+            || IsUnordered(type.BaseType)
+        );
+
+    /// <summary>Numbers have their usual order, and all other items that of their JSON.</summary>
+    private static IEnumerable<string> InOrder(JsonElement array) =>
+        array
+            .EnumerateArray()
+            .OrderBy(item => item.ValueKind == JsonValueKind.Number ? item.GetDouble() : 0)
+            .ThenBy(item => item.ToString(), StringComparer.Ordinal)
+            .ThenBy(item => item.ValueKind)
+            .Select(item => item.GetRawText());
+
+    private string? InItems(JsonElement json, IEnumerable items)
+    {
+        var isUnordered = IsUnordered(items.GetType());
+        var isStored = isUnordered || items is ICollection; // a query must not run a second time
+        string? edited = null;
+        if (isStored && json.EnumerateArray().Any(JsonEdits.IsContainer))
+        {
+            var listed = items.Cast<object?>().ToList();
+            edited = JsonEdits.WithItems(
+                json,
+                (item, index) => Sorted(item, listed.ElementAtOrDefault(index))
+            );
+        }
+        if (!isUnordered)
+        {
+            return edited;
+        }
+        var array = edited is null ? json : JsonElement.Parse(edited, Values.Reading);
+        return JsonEdits.ArrayOf(InOrder(array));
+    }
+
+    private string? InEntries(JsonElement json, IDictionary entries)
+    {
+        var rest = entries.GetEnumerator();
+        return JsonEdits.WithFields(
+            json,
+            (key, item) => (key, rest.MoveNext() ? Sorted(item, rest.Value) : null)
+        );
+    }
+
+    private string? InMembers(JsonElement json, object value, JsonTypeInfo contract) =>
+        JsonEdits.WithFields(
+            json,
+            (key, item) =>
+            {
+                var member = JsonEdits.IsContainer(item)
+                    ? contract.Properties.FirstOrDefault(each => each.Name == key)
+                    : null;
+                var isPlain = member is { Get: not null, CustomConverter: null };
+                return (key, isPlain ? Sorted(item, member!.Get!(value)) : null);
+            }
+        );
+}
