@@ -242,6 +242,23 @@ def test_root_answers_a_remote_descendant(scene: Scene) -> None:
     assert proxies_of(scene.us) == 0
 
 
+def test_peer_is_no_approver_and_is_recorded_as_a_peer(scene: Scene) -> None:
+    scene.delegate()
+    scene.connect()
+    asker = Job(scene.eu.operator, "orders.in")
+    form = {"approvers": ["us"], "timeout_ms": 2000, "default": False}
+    asker.update(state="input-required", event="Refund?", ask=form)
+    scene.wire.run()
+    command, body = f"TASK.ANSWER.{scene.parent.name}", {"answer": True, "on_behalf_of": "Bob"}
+    assert scene.wire.command(scene.us.operator, command, body)["code"] == "FORBIDDEN"
+    scene.wire.run(4)
+    Job(scene.eu.operator, "orders.in").update(state="input-required", event="Sure?")
+    scene.wire.run()
+    good(scene.wire.command(scene.us.operator, command, body))
+    _, record = scene.eu.operator.command(f"TASK.GET.{asker.name}", {"why": True})["answers"]
+    assert (record["user"], record["on_behalf_of"]) == ("peer:us", "Bob")
+
+
 def test_policy_of_the_parent_reads_a_question(scene: Scene) -> None:
     scene.us.load("check > card=reject")
     scene.delegate()

@@ -7,6 +7,9 @@ from typing import Any
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.commands import send
 from tests.mailbox.tasks.task_mailboxes import Reply, TaskMailboxes
+from tests.support.asking import Family
+from tests.support.later import open_scene
+from tests.support.tenants import key_of, tenant_lines, user_line
 
 
 def inbox(desk: TaskMailboxes, user: str = "eve", **body: Any) -> list[Reply]:
@@ -69,3 +72,20 @@ def test_question_of_a_subtask_appears_once_where_the_user_may_answer(desk: Task
     desk.wait(1)
     assert inbox(desk) == []
     desk.check_nothing_stays()
+
+
+def test_member_of_a_tenant_finds_its_questions_with_short_names() -> None:
+    with open_scene("server") as scene:
+        sender = user_line("ana", "acme").replace("groups=", "groups=finance,")
+        scene.grant(*tenant_lines("acme", "other"), sender, "ana never receive, manage >")
+        for address in ("acme.jobs", "other.jobs"):
+            boss = scene.client("boss")
+            good(boss.command("MAILBOX.CREATE", {"name": address}))
+            good(send(boss, to=address))
+            family = Family(boss.command, address, f"{address}.children")
+            family.ask(address, approvers=["group:finance"])
+        ana = scene.connect(key_of("ana"))
+        (task,) = good(ana.request("$mq9.AI.TASK.FIND", b'{"answerable":true}'))["tasks"]
+        (question,) = task["questions"]
+        assert (task["mail_address"], question["mail_address"]) == ("jobs.children",) * 2
+        good(ana.request(f"$mq9.AI.TASK.ANSWER.jobs.children.{task['task']}", b'{"answer":1}'))

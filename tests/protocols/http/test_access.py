@@ -198,3 +198,30 @@ def test_certificate_is_a_user(start_server: MakeServer, tmp_path: Path) -> None
         tls=client_context(authority, authority.issue("tool", hosts=["tool.test"])),
     )
     assert http.post("other/messages", b"x")["error"] == "not allowed: tool may not send other"
+
+
+def test_user_approves_but_not_through_a_task_token(site: SecuredHttpServer) -> None:
+    operator, sender = site.http("operator"), site.http("sender")
+    operator.create("jobs.approved")
+    task = sender.submit("jobs.approved")
+    page = f"/v1/pages/{sender.post(f'{task}/token', {'may_answer': True})['token']}"
+
+    def ask(**form: object) -> None:
+        (message,) = operator.fetch("jobs.approved")
+        update = {"fence": message["fence"], "state": "input-required", "ask": form}
+        assert operator.post(f"{task}/update", update).status == 200
+
+    ask(approvers=["sender"])
+    assert "sender" not in json.dumps(site.http().get(page))
+    answer = {"answer": True, "on_behalf_of": "Bob"}
+    attempts = ((site.http(), page), (operator, task), (sender, task))
+    assert [http.post(f"{path}/answer", answer).status for http, path in attempts] == [
+        403,
+        403,
+        200,
+    ]
+    ask()
+    assert site.http().post(f"{page}/answer", {"answer": True}).status == 200
+    first, second = sender.get(task)["answers"]
+    assert (first["user"], first["on_behalf_of"]) == ("sender", "Bob")
+    assert ("user" in second, second["token_of"]) == (False, "sender")

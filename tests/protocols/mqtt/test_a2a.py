@@ -306,6 +306,24 @@ def states_in(replies: list[Json]) -> list[str]:
     ]
 
 
+def test_caller_answers_only_if_it_is_an_approver(scene: BrokersWithUsers) -> None:
+    offer(scene)
+    scene.grant(
+        "eve may send, publish, subscribe >",
+        "eve may receive $agents",
+        "eve may publish, subscribe $a2a.>",
+    )
+    app, message = device(scene, "app", REPLIES, user="eve"), new_message()
+    ask(app, "SendMessage", message=message)
+    family = Family(scene.host.client().command, NAME)
+    family.ask("Celsius?", approvers=["eve"])
+    family.ask("Refund?", approvers=["boss"])
+    responses(app)
+    for text in ("first", "second"):
+        last = ask(app, "SendMessage", message=new_message(text, taskId=message["taskId"]))[-1]
+    assert (family.answers(), "only these may answer" in str(last)) == (['"first"'], True)
+
+
 def test_request_is_one_task_with_a_question(scene: BrokersWithUsers) -> None:
     offer(scene)
     app, message = device(scene, "app", REPLIES, "$a2a/v1/reply/#"), new_message()

@@ -100,6 +100,17 @@ def test_questions_of_subtasks_get_their_own_answers(site: AgentBrokers) -> None
     assert family.answers() == ['"Swiss"', "false"]
 
 
+def test_caller_who_is_no_approver_cannot_answer(site: AgentBrokers) -> None:
+    caller = call(site)
+    family = Family(site.boss.command, NAME)
+    family.ask("Refund?", approvers=["boss"])
+    site.advance()
+    caller.publish(chunks(caller)[-1]["reply_subject"], b"yes")
+    site.advance(1)
+    assert family.answers() == []
+    assert site.command(f"TASK.GET.{family.path}", questions_mark="")["questions"]
+
+
 def test_end_of_the_subscription_cancels(site: AgentBrokers) -> None:
     call(site).write(b"UNSUB 1\r\n")
     task, _ = fetch(site)
