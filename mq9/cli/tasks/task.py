@@ -98,6 +98,9 @@ PAGE: Final = internal_bound("cli.task.page", 1000)  # tasks in one reply
 GroupId = Annotated[str, argument("The id from `mq9 task submit-many`: ADDRESS/GROUP.")]
 Tags = Annotated[tuple[str, ...], option("--tag", "-t", help="Searchable tag; can be repeated.")]
 Delay = Annotated[float, option(type=duration, help="Start the task after this delay.")]
+OnBehalfOf = Annotated[
+    str, option(metavar="NAME", help="The person for whom you answer. It is stored as your claim.")
+]
 InheritPriority = Annotated[bool, option(help="Its subtasks, and theirs, get this priority too.")]
 Deadline = Annotated[
     float,
@@ -375,6 +378,7 @@ async def answer(
         str | None,
         option(metavar="ID", help="One of several questions, as `mq9 task show` names it."),
     ] = None,
+    on_behalf_of: OnBehalfOf = "",
 ) -> None:
     """Answer the question of a task, or of one of its subtasks."""
     words = read_payload(payload)
@@ -387,7 +391,9 @@ async def answer(
             )
         asked = found[0] if found else None
         value = answer_value(words, type_, asked)
-        is_accepted = await task.answer(value, question=asked.id if asked else question)
+        is_accepted = await task.answer(
+            value, question=asked.id if asked else question, on_behalf_of=on_behalf_of
+        )
         if not is_accepted:
             raise click.ClickException("the task does not wait for an answer")
     output.result({"answered": task_id}, None, as_json=session.json)
@@ -419,12 +425,12 @@ async def signal(
     output.result({"signaled": task_id}, None, as_json=session.json)
 
 
-async def _answer_own(task: Task, words: bytes, kind: str | None) -> bool:
+async def _answer_own(task: Task, words: bytes, kind: str | None, on_behalf_of: str) -> bool:
     """Answer the question that has been read through `task`."""
     # Without --type, the form of the question says what the words mean.
     tree = await tree_of(task) if kind is None else ()
     question = tree[0].question if tree else None
-    return await task.answer(answer_value(words, kind, question))
+    return await task.answer(answer_value(words, kind, question), on_behalf_of=on_behalf_of)
 
 
 @command(app, "answer-all")
@@ -437,6 +443,7 @@ async def answer_all(
         option(metavar="ADDRESS", help="Default: all mailboxes, for operators and tenants."),
     ] = None,
     type_: AnswerType = None,
+    on_behalf_of: OnBehalfOf = "",
 ) -> None:
     """Give the same answer to all waiting tasks whose question contains a text, and print their
     ids.
@@ -456,7 +463,7 @@ async def answer_all(
             with bulk.guard(status.id):
                 if not await _has_asked(task, status.generation, question):
                     continue
-                if not await _answer_own(task, words, type_):
+                if not await _answer_own(task, words, type_, on_behalf_of):
                     continue
                 answered.append(status.id)
                 if not session.json:
@@ -581,6 +588,7 @@ async def group_answer(
     question: Annotated[str, argument("Part of the question, ignoring case.")],
     payload: Answer = None,
     type_: AnswerType = None,
+    on_behalf_of: OnBehalfOf = "",
 ) -> None:
     """Give the same answer to all questions in a group that contain a text, and print the ids of
     their tasks.
@@ -592,7 +600,7 @@ async def group_answer(
     async def answer_one(task: Task) -> None:
         with bulk.guard(task.id):
             # The form of each question says what the words mean.
-            if await task.answer(answer_value(words, type_, task.asked)):
+            if await task.answer(answer_value(words, type_, task.asked), on_behalf_of=on_behalf_of):
                 answered.append(task.id)
                 if not session.json:
                     output.line(task.id)

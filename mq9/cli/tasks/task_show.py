@@ -23,6 +23,7 @@ from mq9.cli.tasks.task_steps import (
     ARRIVAL,
     StepLines,
     StepReader,
+    answered_text,
     place_of_event,
     place_of_step,
     signal_fields,
@@ -43,6 +44,7 @@ app = click.Group()
 # Without --all, a long timeline with steps shows only its first and its last lines.
 FIRST_LINES: Final = 20
 LAST_LINES: Final = 60
+LAST_ANSWERS: Final = 20  # Without --all, earlier answers are not shown.
 _LARGE_RESULT: Final = "(large: `mq9 task watch --save PATH` stores it)"
 # The fields that the output takes from the reply to TASK.GET.
 _DETAILS: Final = (
@@ -55,6 +57,7 @@ _DETAILS: Final = (
     "cleanup_of",
     "trimmed",
     "routing",
+    "answers",
     "unread_signals",
     "more_unread_signals",
 )
@@ -106,7 +109,12 @@ async def show(
         )
         return
     questions = {f"question {each.id}": question_text(each) for each in questions_in(tree)}
-    output.fields(_summary(status, details) | questions)
+    answers = {
+        f"answer {number}": _answer_text(each)
+        for number, each in enumerate(details.get("answers", ()), 1)
+    }
+    shown_answers = answers if all_ else dict(list(answers.items())[-LAST_ANSWERS:])
+    output.fields(_summary(status, details) | shown_answers | questions)
     _print_attempts(details.get("attempts", ()))
     if len(tree) > 1:
         output.line("")
@@ -169,7 +177,7 @@ def questions_in(tree: Sequence[TaskNode]) -> list[Question]:
 
 
 def question_text(question: Question) -> str:
-    """Format a question with its possible answers and its deadline."""
+    """Format a question with its possible answers, its deadline, its approvers and a refusal."""
     text = one_line(question.value)
     fields = "; ".join(_field_text(each, question.schema) for each in fields_in(question.schema))
     answers = " | ".join(map(one_line, question.choices)) or fields or question.type
@@ -177,6 +185,23 @@ def question_text(question: Question) -> str:
         text += f" [{answers}]"
     if question.deadline_ms:
         text += f" until {output.time_text(question.deadline_ms / 1000)}"
+    if question.approvers:
+        text += f" (only for {one_line(', '.join(question.approvers))})"
+    if question.refusal:
+        text += f" (the last answer was refused: {one_line(question.refusal)})"
+    return text
+
+
+def _answer_text(record: dict[str, Any]) -> str:
+    """Format an item of `answers` in the reply to TASK.GET."""
+    from mq9 import Answered  # noqa: PLC0415  # --help does not need it
+
+    answered = msgspec.convert(record, Answered)
+    text = f"{output.time_text(answered.time_ms / 1000)} {answered_text(answered)}"
+    if "token_of" in record:
+        text += f", with a task token of {one_line(record['token_of'])}"
+    if "node" in record:
+        text += f", to the subtask {one_line(record.get('agent') or record['node'])}"
     return text
 
 

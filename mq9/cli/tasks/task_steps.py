@@ -17,7 +17,7 @@ from mq9.cli.tasks.task_values import one_line
 from mq9.errors import Mq9Error
 
 if TYPE_CHECKING:
-    from mq9 import Client, Step, Task, TaskEvent, Usage
+    from mq9 import Answered, Client, Step, Task, TaskEvent, Usage
 
 RESULT_CHARS: Final = 200  # Longer results are shortened, unless the user asks for all.
 # The kind for a signal that the broker has stored. The function may take it later, or never.
@@ -162,6 +162,8 @@ class StepLines:
         if step.kind == "step":
             attempts = self._failures.pop(step.name, 0) + 1
             return f"{took}, {attempts} attempts" if attempts > 1 else took
+        if step.answered is not None:
+            return answered_text(step.answered)
         if step.kind == "warning":
             return one_line(step.error)
         if step.kind == "failure":
@@ -182,6 +184,16 @@ class StepLines:
             return text
         self.has_shortened = True
         return f"{text[:RESULT_CHARS]}... ({len(text)} characters)"
+
+
+def answered_text(answered: Answered) -> str:
+    """Say who has answered a question."""
+    if answered.is_default:
+        return "by default, at the deadline"
+    text = f"by {one_line(answered.user) or 'an unknown user'}"
+    if answered.on_behalf_of:
+        text += f", who claims to answer for {one_line(answered.on_behalf_of)}"
+    return text
 
 
 def span_text(milliseconds: float) -> str:
