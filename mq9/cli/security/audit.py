@@ -157,6 +157,8 @@ def _print_event(event: Event, *, as_json: bool) -> None:
     ]
     if "task_id" in event:
         words.append(event["task_id"])
+    if event.get("method") == "task token":  # The user has only made the token.
+        words.append("with a task token")
     if "on_behalf_of" in event:
         words.append(f"on behalf of {event['on_behalf_of']}")
     output.line("\t".join(words))

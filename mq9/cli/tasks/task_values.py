@@ -84,18 +84,24 @@ def event_text(event: TaskEvent) -> str:
 def answer_value(payload: bytes, kind: str | None, question: Question | None) -> Any:
     """Return the value that a person means with these words.
 
-    `kind` is the value of --type. Without it, the *form* of the question decides: its choices or
-    its type. The broker refuses a value that does not fit the question.
+    `kind` is the value of --type. Without it, the *form* of the question decides: its choices,
+    its type, or the types in its schema. The broker refuses a value that does not fit the question.
     """
     if kind is not None:
         return typed(payload, kind)
     text = payload.decode(errors="replace").strip()
     choices = question.choices if question else ()
     wanted_type = question.type if question else ""
+    types = {wanted_type} if wanted_type else _types_in(question.schema if question else None)
     if text in choices or wanted_type == "string":
         return text
+    if types == {"string", "null"} and not choices:
+        return None if text == "null" else text
 
-    takes_boolean = wanted_type == "boolean" or any(isinstance(each, bool) for each in choices)
+    # Where a text fits too, a word such as "no" may be meant as one.
+    takes_boolean = ("boolean" in types and "string" not in types) or any(
+        isinstance(each, bool) for each in choices
+    )
     consent = consent_in(text) if takes_boolean else _BOOLEANS.get(text.lower())
     if consent is not None:
         return consent
@@ -107,6 +113,14 @@ def answer_value(payload: bytes, kind: str | None, question: Question | None) ->
         with suppress(ValueError, RecursionError):
             return parse_json(text)
     return text
+
+
+def _types_in(schema: object) -> set[object]:
+    """Return the JSON types of a union. For such a type, a question has only a schema."""
+    from mq9.protocol.schema_fields import list_at, resolved  # noqa: PLC0415  # not for --help
+
+    names = [resolved(each, schema).get("type") for each in list_at(schema, "anyOf")]
+    return {each if isinstance(each, str) else None for each in names}
 
 
 def _takes_bytes(question: Question | None) -> bool:

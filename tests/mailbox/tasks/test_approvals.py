@@ -17,7 +17,7 @@ from mq9.access.principal import OPERATOR_NAME, Author
 from mq9.common.config.features import ANSWER_RECORDS
 from mq9.common.config.limits import TASK_ANSWERS_MAX, TASK_MESSAGES_MAX
 from mq9.protocol.task_names import task_digest
-from mq9.testing.broker import header_block
+from mq9.testing.broker import InProcessClient, header_block
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.commands import send
 from tests.mailbox.tasks.task_mailboxes import Reply, TaskMailboxes
@@ -112,6 +112,11 @@ WAYS: list[Way] = [
 ]
 
 
+class AuditedMailboxes(TaskMailboxes):
+    def client(self, user: str = "eve") -> InProcessClient:
+        return self.log_in(self.host.client(user), user)
+
+
 def audited(desk: TaskMailboxes, task: Reply) -> list[tuple[str, str, str]]:
     """The user, the claim and the result of each audit event for an answer to this task."""
     desk.host.advance(2)
@@ -166,7 +171,7 @@ def test_client_cannot_write_a_record(desk: TaskMailboxes, name: bytes) -> None:
 
 
 def test_audit_log_has_each_attempt_at_the_root_and_at_the_subtask() -> None:
-    with TaskMailboxes(audit_retention_s=3600) as desk:
+    with AuditedMailboxes(audit_retention_s=3600) as desk:
         root = desk.start()
         child = desk.child(root)
         good(desk.ask(child, approvers=["boss"]))
