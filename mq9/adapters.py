@@ -9,7 +9,14 @@ from mq9.client.data.missing_keys import is_missing_key
 from mq9.client.data.sealing import header
 from mq9.client.data.values import encode_json
 from mq9.client.data.wire import CONTEXT
-from mq9.client.durable.keyed_steps import FAILED_NODE, GRAPH, HISTORY, QUESTION_NOTE, KeyedSteps
+from mq9.client.durable.keyed_steps import (
+    FAILED_NODE,
+    GRAPH,
+    HISTORY,
+    QUESTION_NOTE,
+    KeyedSteps,
+    UnusedQuestion,
+)
 from mq9.client.durable.questions import AnswerRules, AskOptions, checked_approvers, refusal_of
 from mq9.client.inspection.answer_use import AnswerUse, required_consent
 from mq9.client.inspection.call_sites import CallSite
@@ -38,6 +45,7 @@ __all__ = [
     "KeyedSteps",
     "SessionLink",
     "StoredConversation",
+    "UnusedQuestion",
     "WaitInsideStep",
     "chain_of",
     "checked_approvers",

@@ -91,7 +91,7 @@ async def ask(
         else:
             rules.set_refusal(_refusal(value, rules) or SEALED_REFUSAL)
             continue
-        run.on_answered(name, _record_of_answer(value))
+        run.on_answered(name, record_of_answer(value))
         if rules.use.reads_text(answer) and not _was_plain_text(call, value):
             answer = false_if_refusal(answer)
         notify_of_refusal(run, call.name, answer, rules.use, _REMEDY)
@@ -99,7 +99,7 @@ async def ask(
         return answer
 
 
-def _record_of_answer(value: dict[str, Any]) -> Answered:
+def record_of_answer(value: dict[str, Any]) -> Answered:
     """Return who has answered. Without the broker's record, only a default is known as such."""
     return msgspec.convert(value.get(ANSWERED) or {"default": "default" in value}, Answered)
 

@@ -12,16 +12,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, NoReturn
 
 import msgspec
 
 from mq9.client.data.sealing import stored_name
-from mq9.client.durable.asking import notify_of_refusal
+from mq9.client.durable.asking import notify_of_refusal, record_of_answer
 from mq9.client.durable.running_task import RunningTask
 from mq9.client.durable.steps import Step, StepPlan, call_of
 from mq9.client.inspection.answer_use import AnswerUse
-from mq9.client.replay.journal import ANSWER, CHECKPOINT, STEP, Row
+from mq9.client.replay.calls import Mismatch
+from mq9.client.replay.journal import ANSWER, CHECKPOINT, STEP, Record, Row
+from mq9.client.replay.reports import UNDONE
 from mq9.client.runs.history import digest
 from mq9.client.runs.row_writer import Write
 from mq9.client.runs.run import branch_of, current_branch
@@ -34,6 +36,13 @@ GRAPH: Final = 0  # The state of a graph.
 HISTORY: Final = 1  # A whole conversation.
 FAILED_NODE: Final = 2  # A node of a graph whose model calls are void.
 QUESTION_NOTE: Final = 3  # What a graph knows of a question.
+
+
+class UnusedQuestion(NamedTuple):
+    """A question of an earlier run that this run has not asked. An open one has no `answer`."""
+
+    record: Record
+    answer: Any
 
 
 class KeyedSteps:
@@ -103,13 +112,22 @@ class KeyedSteps:
 
     def has_step(self, name: str, key: str, position: str = "") -> bool:
         """Whether `step` would return a stored outcome."""
+        return self.outcome_position(name, key, position) > 0
+
+    def outcome_position(self, name: str, key: str, position: str = "") -> int:
+        """Return where the journal has the outcome that `step` would return, or else 0."""
         call = self._run.describe(STEP, name, key.encode(errors="replace"))
         matcher = self._run.replay.matcher
         record = matcher.keyed(STEP, call.name, call.input)
         if record is None and position:
             call.place = self._run.number_for(position)
             record = matcher.index.at_place(call)
-        return record is not None and record.ended is not None
+        return record.ended.at if record is not None and record.ended is not None else 0
+
+    @property
+    def position(self) -> int:
+        """Where the journal has the latest outcome that this run has received."""
+        return self._run.replay.position
 
     def on_agent_begun(self, first_step: str) -> None:
         """Note that an agent begins with this step, perhaps as the backup of a failed one."""
@@ -167,6 +185,41 @@ class KeyedSteps:
             each.began.name == name and not (each.is_claimed or each.is_saved)
             for each in self._answers
         )
+
+    def last_question_position(self) -> int:
+        """Return where the journal has the latest question of any run, or else 0."""
+        replay = self._run.replay
+        records = [*replay.journal.records.values(), *(each.record for each in replay._calls)]
+        questions = (each.began for each in records if each and each.began.kind == ANSWER)
+        return max((each.id for each in questions), default=0)
+
+    async def unused_questions(self, name: str = "", *, after: int = 0) -> list[UnusedQuestion]:
+        """Return all such questions behind the position `after`, or those with this name."""
+        name = name and stored_name(self._run.secret, name)
+        return [
+            UnusedQuestion(each, await self._answer_in(each))
+            for each in list(self._run.replay.journal.records.values())
+            if each.began.kind == ANSWER and name in ("", each.began.name)
+            if each.began.id > after and not (each.is_claimed or each.is_saved)
+        ]
+
+    async def _answer_in(self, question: Record) -> Any:
+        if question.ended is not None:
+            return (await self._run.value(question.rows[-1])).get("result")
+        unread = (each for each in self._task._stored.answered if each.call == question.began.id)
+        return next((each.row.value["result"] for each in unread), None)
+
+    async def recall_answers(self, questions: list[UnusedQuestion]) -> None:
+        """Let `last_answer` know the latest of these questions, which the framework skips."""
+        answered = [each.record for each in questions if each.record.ended is not None]
+        if answered:
+            latest = max(answered, key=lambda each: each.began.id)
+            self._run.on_answered(None, record_of_answer(await self._run.value(latest.rows[-1])))
+
+    async def pause_as_undone(self, question: UnusedQuestion, detail: str) -> NoReturn:
+        """Pause the task, because the present code would drop what this question has proposed."""
+        self._run.dispatcher.stop(Mismatch(UNDONE, question.record, detail=detail))
+        await self._run.waits.halt()
 
     def on_answer(self, name: str, answer: Any, use: AnswerUse, remedy: str) -> None:
         """Give a notice with `remedy` if the truth of a converted answer rests on a guess."""

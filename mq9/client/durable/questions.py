@@ -50,7 +50,8 @@ class AskOptions(TypedDict, total=False):
     then.
 
     Only `approvers` may answer: users, and groups as `group:NAME`. A function that asks again
-    because it cannot use an answer gives its reason as `refusal`.
+    because it cannot use an answer gives its reason as `refusal`. Forms show `schema` in place of
+    the JSON Schema of `type`; it checks nothing.
     """
 
     choices: Iterable[Any] | None
@@ -59,6 +60,7 @@ class AskOptions(TypedDict, total=False):
     default: Any
     approvers: Iterable[str] | None
     refusal: str
+    schema: dict[str, Any] | None
 
 
 class AnswerRules:
@@ -75,6 +77,7 @@ class AnswerRules:
         self._choices = _choices_of(options.get("choices"), kind)
         self._convert = _converter_for(kind)
         self._is_sealed = is_sealed
+        self._schema = options.get("schema")
         self.fields: dict[str, Any] = {}
         if (approvers := options.get("approvers")) is not None:
             self.fields["approvers"] = checked_approvers(approvers)
@@ -102,7 +105,8 @@ class AnswerRules:
 
     def fields_with_schema(self, payload_max: int) -> dict[str, Any]:
         """Return `fields` for a new question. A replay needs no schema, and derives none."""
-        schema = schema_of(self._kind) if self.has_type and not self._choices else None
+        has_form = (self.has_type or self._schema) and not self._choices
+        schema = schema_of(self._kind, self._schema) if has_form else None
         # With a small `max_payload`, the question and the snapshot need the request.
         if schema is None or len(exact_json.encode(schema)) > payload_max // 8:
             return dict(self.fields)

@@ -28,6 +28,7 @@ RAISED: Final = "raised"
 ITEMS: Final = "items"
 NATIVE_TIMEOUT: Final = "native timeout"
 UNAWAITED: Final = "unawaited"
+UNDONE: Final = "undone"
 
 UNAWAITED_REASON: Final = (
     "a question lacks `await`, so nobody is asked: write `await task.approve(...)` or "
@@ -51,6 +52,8 @@ _REASONS: Final = {
     NATIVE_TIMEOUT: "a native timeout around a wait is over, but cannot fire in a suspended task: "
     "use `task.timeout`, or resume the task to wait without a limit",
     UNAWAITED: UNAWAITED_REASON,
+    UNDONE: "the code can no longer do what the task has asked to approve: roll back the change "
+    "and resume the task, or cancel it",
 }
 
 # Both decisions are irreversible, and only a person can know which one is right.

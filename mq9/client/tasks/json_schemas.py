@@ -7,6 +7,7 @@ of no snapshot, so it can change while a task waits.
 from __future__ import annotations
 
 import logging
+from copy import deepcopy
 from typing import Any, Final
 
 import msgspec
@@ -22,10 +23,13 @@ log = logging.getLogger("mq9.client")
 _BYTES_MAX: Final = QUESTION_FORM_BYTES_MAX * 5 // 8
 
 
-def schema_of(kind: Any) -> dict[str, Any] | None:
-    """Return the schema of `kind`, unless it is too large, or says no more than a JSON type."""
+def schema_of(kind: Any, given: dict[str, Any] | None = None) -> dict[str, Any] | None:
+    """Return the schema of `kind`, unless it is too large, or says no more than a JSON type.
+
+    A `given` schema takes the place of the generated one.
+    """
     try:
-        json = exact_json.encode(_with_root_inlined(_generate(kind)))
+        json = exact_json.encode(_with_root_inlined(deepcopy(given) if given else _generate(kind)))
     except Exception as failure:  # noqa: BLE001  # This runs hooks of the program's classes.
         log.debug("%r has no JSON Schema: %s", kind, failure)
         return None
