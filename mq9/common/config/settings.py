@@ -299,6 +299,17 @@ class Settings:
         False,
         "Read each word of a text in --oauth-groups-claim as a group, as for `scope` and `scp`.",
     )
+    oauth_client_id: str = setting(
+        "", "Client id of the web console at --oauth-issuer; turns its single sign-on on."
+    )
+    oauth_client_secret: str = setting(
+        "",
+        "Secret of --oauth-client-id; empty: a public client. Use MQ9_OAUTH_CLIENT_SECRET instead.",
+        secret=True,
+    )
+    oauth_scopes: str = setting(
+        "openid profile email", "Scopes that the web console requests, separated by spaces."
+    )
     open: bool = setting(False, "Allow unauthenticated clients on addresses other than localhost.")
     tls_cert: str = setting("", "Certificate file (PEM); turns TLS on, with --tls-key.")
     tls_key: str = setting("", "Private key file (PEM) of --tls-cert.")
@@ -621,6 +632,7 @@ def resolve(flags: Mapping[str, Any], environ: Mapping[str, str], config: str = 
         edition=editions.parse(settings.edition),
         cluster_token=without_line_break(settings.cluster_token),
         embedding_key=without_line_break(settings.embedding_key),
+        oauth_client_secret=without_line_break(settings.oauth_client_secret),
         client_advertise=NO_ADDRESS
         if settings.client_advertise.strip().lower() == "none"
         else settings.client_advertise,
@@ -710,6 +722,8 @@ def check_access(settings: Settings) -> None:
             "--ws-advertise must be host:port": _is_empty_or_address(settings.ws_advertise),
             "--oauth-issuer, --oauth-audience and --oauth-keys go together": all(oauth)
             or not any(oauth),
+            "--oauth-client-id needs --oauth-issuer": bool(settings.oauth_issuer)
+            or not settings.oauth_client_id,
             "--oauth-issuer needs --access-file: without a grant, an access token permits nothing": (
                 not settings.oauth_issuer or bool(settings.access_file or settings.node_id)
             ),
