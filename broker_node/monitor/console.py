@@ -12,22 +12,28 @@ import base64
 import binascii
 import os
 import socket
+from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 from urllib.parse import urlsplit
 
+import msgspec
 from aiohttp import web
 
 from broker_node.clients.single_request import access_of
+from broker_node.monitor.console_login import Finish, Logout, Provider, Renewal, Start
 from mq9.common.config.settings import is_local
 from mq9.common.net.dual_stack import unmapped
 from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.monitor.http import json_page, page_with_status
+from mq9.protocol.requests import decode
 
 if TYPE_CHECKING:
     from broker_node.clients.manager import ConnectionManager
     from broker_node.monitor.cluster_pages import ClusterPages
     from broker_node.monitor.pages import Server
+
+_Body = TypeVar("_Body")
 
 FILES: Final = Path(__file__).with_name("console")
 # The browser runs only the scripts of this port, and sends nothing to other hosts.
@@ -49,7 +55,11 @@ def routes(server: Server, cluster: ClusterPages) -> list[web.RouteDef]:
         # A page asks why its WebSocket has failed, or whether it may show the monitoring pages
         # before a login.
         policy = server.broker.access.policy
-        fields = {"error": reason, "has_tenants": policy is not None and bool(policy.tenants)}
+        fields = {
+            "error": reason,
+            "has_tenants": policy is not None and bool(policy.tenants),
+            "has_provider": bool(server.clients.settings.oauth_client_id),
+        }
         if reason:
             return json_page(fields, status=403)
         if request.headers.get("Upgrade", "").lower() != "websocket":
@@ -89,8 +99,41 @@ def routes(server: Server, cluster: ClusterPages) -> list[web.RouteDef]:
         web.get("/console/", _file),
         web.get("/console/connect", connect),
         web.post("/console/login", login),
+        *_provider_routes(server),
         web.get("/console/offsets", offsets),
         web.get("/console/{name:[a-z]+[.][a-z]+}", _file),
+    ]
+
+
+def _provider_routes(server: Server) -> list[web.RouteDef]:
+    """The steps of single sign-on, if the console is a client of the provider."""
+    if not server.clients.settings.oauth_client_id:
+        return []
+    provider = Provider(server.clients.settings, server.broker.clock)
+
+    def route(
+        step: str, kind: type[_Body], run: Callable[[_Body], Awaitable[dict[str, Any]]]
+    ) -> web.RouteDef:
+        decoder = msgspec.json.Decoder(kind)
+
+        async def handle(request: web.Request) -> web.Response:
+            if reason := refusal(request, server):
+                return json_page({"error": reason}, status=403)
+            try:
+                return json_page(await run(decode(decoder, await request.read())))
+            except Mq9Error as failure:
+                status = 503 if isinstance(failure, UnavailableError) else 400
+                # The page names the kind of the error in its own words.
+                _kind, _, reason = failure.text.partition(": ")
+                return json_page({"error": reason}, status=status)
+
+        return web.post(f"/console/sso/{step}", handle)
+
+    return [
+        route("start", Start, provider.start),
+        route("finish", Finish, provider.finish),
+        route("renew", Renewal, provider.renew),
+        route("logout", Logout, provider.logout),
     ]
 
 

@@ -195,6 +195,8 @@ service:
   externalTrafficPolicy: ""
 
 # The web console behind an Ingress. Use TLS: the browser sends the credentials of the user.
+# For single sign-on, add oauth_client_id to the other oauth_ values in broker.settings, and a rule for the provider to
+# networkPolicy.extraEgress. The provider must permit the redirect URI https://HOST/console/ (docs/reference/console.md).
 console:
   ingress:
     enabled: false

@@ -1,10 +1,10 @@
 // The page of one agent: its card, a form that gives it a task, and its latest tasks.
-import { pauseButton, pauseNotice } from "./pause.js";
+import { agentBadges, pauseButton, pauseLine, pauseNotice, successorLine } from "./pause.js";
 import { answerFields, answerIn, typedPayload } from "./questions.js";
 import { isObject } from "./schema.js";
 import { client, fieldView, formValues, notify, submitForm, unless } from "./session.js";
 import { stateBadge } from "./tasks.js";
-import { ago, badge, button, facts, h, link, linkTo, section, set, table } from "./ui.js";
+import { ago, button, facts, h, link, linkTo, section, set, table } from "./ui.js";
 
 export const ALL_STATUSES = ["any", "stopped"];
 const ABSENT = ["offline", "stopped", "unavailable", "down"];
@@ -17,7 +17,8 @@ const isText = (value) => typeof value === "string" && value !== "";
 const cut = (text, length) => (text.length > length ? `${text.slice(0, length)}…` : text);
 
 export async function agent({ parts: [name = ""], refresh }) {
-  const { agents } = await client.request("AGENT.DISCOVER", { name, status: ALL_STATUSES });
+  const request = { name, status: ALL_STATUSES, pauses: true };
+  const { agents } = await client.request("AGENT.DISCOVER", request);
   const found = agents.find((each) => each.name === name);
   if (!found) throw new Error(`No agent has the name “${name}”. It may have expired.`);
   const card = { ...found, ...found.agent_card };
@@ -29,10 +30,11 @@ export async function agent({ parts: [name = ""], refresh }) {
   return [
     h(
       "div.bar.heading",
-      h("h1", found.name, " ", badge(found.exclusion ?? found.status)),
+      h("h1", found.name, agentBadges(found)),
       box && pauseButton(found.mailbox, box, refresh),
     ),
-    box && pauseNotice(found.mailbox, box, refresh),
+    box ? pauseNotice(found.mailbox, box, refresh) : pauseLine(found),
+    successorLine(found),
     h("p.description", found.description || "No description."),
     facts([
       ["Mailbox", link(found.mailbox, ["mailbox", found.mailbox])],

@@ -1,6 +1,7 @@
 // Agents, and a search that shows why it found them.
 import { ALL_STATUSES } from "./agent.js";
 import { agentViews } from "./flows.js";
+import { agentBadges, pauseLine, successorLine } from "./pause.js";
 import { client, searchForm } from "./session.js";
 import { ago, badge, count, h, json, link, plural, set } from "./ui.js";
 
@@ -11,6 +12,7 @@ export async function agents({ parts: [text = "", number = "1"] }) {
   const found = await client.request("AGENT.DISCOVER", {
     ...search,
     status: ALL_STATUSES,
+    pauses: true,
     limit: PAGE,
     page: Number(number),
   });
@@ -52,11 +54,12 @@ function agentView(agent, text) {
     h(
       "h2",
       link(agent.name, ["agent", agent.name]),
-      " ",
-      badge(agent.status),
+      agentBadges(agent),
       agent.imported === true && [" ", badge("imported")],
       text && h("span.score", meter, `${count(Math.round(agent.score * 100))} %`),
     ),
+    pauseLine(agent),
+    successorLine(agent),
     h("p.description", String(agent.description || "No description.").slice(0, 600)),
     agent.verified === true && h("p.signer", "Signed by ", h("b", agent.signer)),
     sentence && h("p.match", "Matched ", skill && h("b", skill, ": "), h("q", sentence)),

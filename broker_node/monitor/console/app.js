@@ -5,10 +5,12 @@ import { brokers } from "./brokers.js";
 import { conversation } from "./conversation.js";
 import { device } from "./devices.js";
 import { flows } from "./flows.js";
+import { inbox, question } from "./inbox.js";
+import { askLogin, loginAtStart, logout, providerButton } from "./login.js";
 import { devices, mailbox, mailboxes, schedules, search, streams } from "./mailboxes.js";
 import { offsets } from "./offsets.js";
 import { overview } from "./overview.js";
-import { askLogin, client, loginByLink, logout, notify, page } from "./session.js";
+import { client, page } from "./session.js";
 import { task } from "./task.js";
 import { tasks } from "./tasks.js";
 import { ownState } from "./tenant.js";
@@ -30,6 +32,8 @@ const PAGES = {
   __proto__: null,
   "": overview,
   ...OF_MAILBOXES,
+  inbox,
+  question,
   tasks,
   task,
   agents,
@@ -39,13 +43,20 @@ const PAGES = {
   schedules,
   brokers,
 };
-const SECTIONS = { __proto__: null, task: "tasks", agent: "agents", flows: "agents" };
+const SECTIONS = {
+  __proto__: null,
+  question: "inbox",
+  task: "tasks",
+  agent: "agents",
+  flows: "agents",
+};
 for (const name of Object.keys(OF_MAILBOXES)) SECTIONS[name] = "mailboxes";
 
 const main = document.getElementById("main");
 const userButton = document.getElementById("user");
 let state = {}; // of the brokers, from /backlogz; or of the tenant of the user
 let hasTenants = false;
+let hasProvider = false; // for single sign-on
 let refusal = null; // why this user gets no state
 let loading = null; // the promise for the first state of the present user
 let pointedMs = -Infinity; // when the user last pointed at a chart
@@ -65,11 +76,21 @@ const pageOf = (name) =>
 const isOverview = () => pageOf(route()[0]) === overview; // it is drawn again with each new state
 
 function showUser() {
-  userButton.textContent = client.user ? `Log out ${client.tenant || client.user}` : "Log in";
+  const name = client.session ? client.user : client.tenant || client.user;
+  userButton.replaceChildren(h("span", client.user ? `Log out ${name}` : "Log in"));
+}
+
+/** What a person can do about a page that cannot be shown. */
+function failureView({ code, message }) {
+  const login = () => askLogin(hasProvider, reload);
+  let buttons = button("Try again", reload, "primary");
+  if (code === "LOGIN") buttons = hasProvider ? providerButton() : button("Log in", login, "primary");
+  return h("section.verdict.bad", h("h1", "This page cannot be shown"), h("p", message), buttons);
 }
 
 function titleOf(name, parts) {
   if (!name) return "overview";
+  if (name === "question") return name;
   const endsWithPosition = ["conversation", "workers"].includes(name);
   return (endsWithPosition ? parts[0] : parts.findLast(Boolean)) || name;
 }
@@ -86,17 +107,11 @@ async function show() {
   document.title = `${titleOf(name, parts)} · mq9`;
   let content;
   try {
-    if (refusal) throw refusal;
+    if (refusal || client.sessionEnd) throw client.sessionEnd ?? refusal;
     content = await render({ state, parts, refresh: show, isShown: () => number === shown });
   } catch (failure) {
-    const [title, action] =
-      failure.code === "LOGIN" ? ["Log in", () => askLogin(reload)] : ["Try again", reload];
-    content = h(
-      "section.verdict.bad",
-      h("h1", "This page cannot be shown"),
-      h("p", failure.message),
-      button(title, action, "primary"),
-    );
+    content = failureView(failure);
+    showUser(); // the session may have ended
   }
   if (number !== shown) return;
   main.inert = false;
@@ -107,6 +122,7 @@ async function show() {
 async function readState() {
   const found = await page("console/connect").catch(() => ({}));
   hasTenants = found.has_tenants ?? hasTenants;
+  hasProvider = found.has_provider ?? hasProvider;
   if (hasTenants) await client.identify();
   if (client.tenant) return isOverview() ? ownState() : { now_ms: Date.now() };
   return page("backlogz").catch(() => ({
@@ -158,15 +174,11 @@ document.querySelector(".skip").onclick = (event) => {
   main.focus();
 };
 userButton.onclick = () => {
-  if (!client.user) return askLogin(reload);
+  if (!client.user) return askLogin(hasProvider, reload);
   logout();
   reload();
 };
-const key = /^#key=([\w-]+)$/.exec(location.hash)?.[1]; // from `mq9 console`
-if (key) {
-  history.replaceState(null, "", "#/");
-  await loginByLink(key).catch((failure) => notify(failure.message));
-}
+await loginAtStart(reload);
 addEventListener("hashchange", async ({ oldURL }) => {
   if (location.hash.startsWith("#key=")) return location.reload(); // pasted into an open console
   const isOtherSpan = isOverview() && !route(new URL(oldURL).hash)[0]; // only the time of the charts has changed

@@ -2,7 +2,7 @@
 import { jsonText, parseJson } from "./json.js";
 import { enumOf, isObject, isSame, listIn, membersOf, ownValue } from "./schema.js";
 import { problemOf, resolved } from "./schema.js";
-import { button, h, set } from "./ui.js";
+import { button, h, hasHiddenCharacters, set } from "./ui.js";
 
 // Beyond these bounds, objects and lists are written as JSON.
 const CONTROLS_MAX = 300;
@@ -20,6 +20,16 @@ const FORMATS = {
 
 export const plain = (value) => (typeof value === "string" ? value : jsonText(value));
 export const labelOf = (value) => (value === true ? "Yes" : value === false ? "No" : plain(value));
+
+/** A text has quotes only if it could be taken for another value, such as "25", "null" or an empty one. */
+export function valueText(value) {
+  const isPlainText =
+    typeof value === "string" &&
+    value === value.trim() &&
+    !/^($|["[{]|(-?\d[\d.eE+-]*|true|false|null)$)/.test(value);
+  return isPlainText ? value : jsonText(value);
+}
+
 const textIn = (value) => (typeof value === "string" ? value : "");
 const hintView = (schema) => h("span.hint", textIn(schema.description));
 
@@ -75,6 +85,9 @@ function withoutNull(schema, root) {
   return hasOnlyChoices ? { ...schema, enum: members.flatMap(enumOf) } : schema;
 }
 
+const hasFilledDefault = (schema) =>
+  ![undefined, null, "", []].some((empty) => isSame(schema.default, empty));
+
 /** The control for a part of the schema. Its `read` throws if the value does not fit. */
 function control(part, place) {
   const { form, label, isRequired } = place;
@@ -83,15 +96,15 @@ function control(part, place) {
   const preset = place.preset === undefined ? (schema.default ?? schema.const) : place.preset;
   const own = { ...place, preset, canBeEmpty: isNullable || !isRequired };
   const { view, read } = builderFor(schema, own)(schema, own);
+  // An empty optional field is omitted, unless the agent would then use a default that the person has deleted.
   const emptyValue = () => {
-    if (isNullable && (isRequired || "default" in schema)) return null;
+    if (isNullable && (isRequired || hasFilledDefault(schema))) return null;
     return schema.type === "string" && schema.default && !enumOf(schema).length ? "" : undefined;
   };
   const readChecked = () => {
     const given = read();
     const value = given === undefined ? emptyValue() : given;
-    // The agent knows its own default better than the JSON of it.
-    if (!isRequired && (value === undefined || isSame(value, schema.default))) return undefined;
+    if (!isRequired && value === undefined) return undefined;
     const problem =
       value === undefined ? `${label} needs a value` : problemOf(value, part, form.root, label);
     if (problem) throw invalid(view.querySelector("input, select, textarea, button"), problem);
@@ -111,7 +124,18 @@ function builderFor(schema, { form, depth, canBeEmpty }) {
 
 function labelled(input, schema, { label, name, canBeEmpty }) {
   set(input, { name: name || "answer", "aria-required": !canBeEmpty });
-  return h("label", h("span", label, canBeEmpty && " (optional)"), input, hintView(schema));
+  const title = h("span", label, canBeEmpty && " (optional)");
+  return h("label", title, input, codesView(input), hintView(schema));
+}
+
+/** A field cannot show hidden characters, which a default of the agent can contain. This line does. */
+function codesView(input) {
+  const view = h("span.hint");
+  const update = () =>
+    view.replaceChildren(...(hasHiddenCharacters(input.value) ? [h("span", input.value)] : []));
+  input.addEventListener("input", update);
+  update();
+  return view;
 }
 
 function choiceControl(schema, place) {
@@ -154,7 +178,7 @@ function matches(text, pattern) {
 function valueControl(schema, place) {
   const isNumeric = ["integer", "number"].includes(schema.type);
   const input = set(h(isNumeric ? "input" : "textarea"), {
-    value: place.preset == null ? "" : jsonText(place.preset),
+    value: place.preset == null ? "" : valueText(place.preset),
     placeholder: isNumeric ? schema.type : "JSON",
   });
   const read = () => {
@@ -225,7 +249,8 @@ function listControl(schema, { form, label, name, preset, depth, canBeEmpty, isR
   if (hasHiddenDefault) view.append(h("p.hint", "Without items, the agent uses its default."));
   for (const each of listIn(preset)) add(each);
   const read = () => {
-    const isAbsent = canBeEmpty && !items.size && !Array.isArray(preset);
+    const mustBeSent = isRequired ? Array.isArray(preset) : hasFilledDefault(schema);
+    const isAbsent = canBeEmpty && !items.size && !mustBeSent;
     return isAbsent ? undefined : [...items].map((each) => each.read());
   };
   return { view, read };

@@ -1,10 +1,12 @@
 // A NATS client over WebSocket, as small as the console needs it: requests, and their replies.
 import { jsonText, parseJson } from "./json.js";
+import { isRenewalDue, renewed } from "./sso.js";
 
 const REPLY_TIMEOUT_MS = 35_000;
 const encoder = new TextEncoder();
 const decoder = new TextDecoder();
 const STORED = "mq9.credentials"; // in the storage of this tab, which the browser deletes with the tab
+const STORED_SESSION = "mq9.session";
 
 /** An error reply of the broker. `code` is stable, see docs/reference/errors.md. */
 export class BrokerError extends Error {
@@ -16,21 +18,66 @@ export class BrokerError extends Error {
 
 export class Client {
   credentials = JSON.parse(sessionStorage.getItem(STORED) ?? "{}");
+  session = JSON.parse(sessionStorage.getItem(STORED_SESSION)); // of single sign-on, or null
+  sessionEnd = null; // an error, if the session has ended without a logout
   tenant = ""; // of the user, after `identify`
   #connection = null; // a promise of the open connection; the first request after a failure starts a new one
+  #renewal = null; // a promise, while the token is being renewed
 
   /** Who is logged in; empty without a login. */
   get user() {
+    if (this.session) return this.session.name;
     const { user, auth_token: token = "" } = this.credentials;
     return user ?? (token.startsWith("mq9operator_") ? "operator" : token && "API key");
   }
 
   /** Use these credentials from now on. Throws a BrokerError with the code LOGIN if they are wrong. */
-  async login(credentials) {
+  async login(credentials, session = null) {
     this.logout();
     this.credentials = credentials;
     await this.#connect();
-    sessionStorage.setItem(STORED, JSON.stringify(credentials));
+    if (session) session.name ||= (await this.request("ACCESS.CHECK")).user;
+    this.session = session;
+    this.#store();
+  }
+
+  #store() {
+    sessionStorage.setItem(STORED, JSON.stringify(this.credentials));
+    sessionStorage.setItem(STORED_SESSION, JSON.stringify(this.session));
+  }
+
+  /** Get the next token of single sign-on, if that is due. All requests wait for the same renewal. */
+  async renewIfDue() {
+    if (!isRenewalDue(this.session)) return;
+    this.#renewal ??= this.#renew().finally(() => (this.#renewal = null));
+    await this.#renewal;
+  }
+
+  async #renew() {
+    const { session } = this;
+    const next = await renewed(session);
+    if (this.session !== session) return; // the person has logged out meanwhile
+    if (!next) throw this.#endSession();
+    this.session = next;
+    this.credentials.auth_token = next.token;
+    this.#store();
+    if (next.token === session.token) return;
+    // The broker closes a connection when its token expires. Its open requests may still end.
+    this.#closeConnection(REPLY_TIMEOUT_MS);
+  }
+
+  #endSession() {
+    this.logout();
+    this.sessionEnd = new BrokerError("Your session has ended. Log in again.", "LOGIN");
+    return this.sessionEnd;
+  }
+
+  #closeConnection(delayMs) {
+    this.#connection?.then(
+      (connection) => setTimeout(() => connection.socket.close(), delayMs),
+      () => {},
+    );
+    this.#connection = null;
   }
 
   /** Ask the broker for the tenant of the user. */
@@ -39,14 +86,12 @@ export class Client {
   }
 
   logout() {
-    this.#connection?.then(
-      (connection) => connection.socket.close(),
-      () => {},
-    );
-    this.#connection = null;
+    this.#closeConnection(0);
     this.credentials = {};
+    this.session = this.sessionEnd = null;
     this.tenant = "";
     sessionStorage.removeItem(STORED);
+    sessionStorage.removeItem(STORED_SESSION);
   }
 
   /** Run a command, for example `MSG.SEND.orders`. The payload is text, bytes, or an object that is sent as JSON. */
@@ -66,7 +111,13 @@ export class Client {
       payload instanceof Uint8Array
         ? payload
         : encoder.encode(typeof payload === "string" ? payload : jsonText(payload));
-    const reply = await (await this.#connect()).request(subject, bytes, headers);
+    await this.renewIfDue();
+    if (this.sessionEnd) throw this.sessionEnd;
+    const connection = await this.#connect().catch((failure) => {
+      if (failure.code !== "LOGIN" || !this.session) throw failure;
+      throw this.#endSession(); // the token has expired, or the provider has withdrawn its key
+    });
+    const reply = await connection.request(subject, bytes, headers);
     if (reply.error) throw new BrokerError(reply.error.description ?? reply.error, reply.code);
     return reply;
   }

@@ -16,6 +16,7 @@ function authorization() {
 }
 
 async function read(slot, filter) {
+  await client.renewIfDue();
   const query = `slot=${slot}&without_leader=${Number(filter === "leaderless")}`;
   const found = await (client.tenant
     ? page(`console/offsets?${query}`, { Authorization: authorization() })

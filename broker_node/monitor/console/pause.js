@@ -1,11 +1,34 @@
-// Pauses and resumes the delivery of a mailbox.
+// Pauses and resumes the delivery of a mailbox, and says why an agent gets no work.
 import { askButton, client, notify } from "./session.js";
-import { ago, h } from "./ui.js";
+import { ago, badge, h, link } from "./ui.js";
 
 const FIELDS = [
   { label: "Reason (optional)", name: "reason" },
   { label: "Resume automatically at (optional)", name: "until", type: "datetime-local" },
 ];
+
+const endOf = (pause) =>
+  pause.until_ms ? new Date(pause.until_ms).toLocaleString() : "somebody resumes it";
+
+/** `agent`: an item of AGENT.DISCOVER with `pauses`. */
+export const agentBadges = ({ status, exclusion, delivery_pause: pause }) =>
+  [status, exclusion, pause && "paused"].filter(Boolean).map((each) => [" ", badge(each)]);
+
+export function pauseLine({ delivery_pause: pause, pause_unknown: isUnknown }) {
+  if (isUnknown) return h("p.hint", "Its mailbox did not respond, so it may be paused.");
+  if (!pause) return null;
+  const reason = pause.reason && `: ${pause.reason}`;
+  return h("p.absence", `Delivery is paused until ${endOf(pause)}`, reason);
+}
+
+export const successorLine = ({ successor }) =>
+  successor &&
+  h(
+    "p.absence",
+    "Replaced by ",
+    link(successor, ["agent", successor]),
+    ". Tasks for this name do not go there.",
+  );
 
 /** `box`: the reply of MAILBOX.INFO. */
 export function pauseButton(address, box, refresh) {
@@ -27,12 +50,11 @@ export function pauseNotice(address, { delivery_pause: pause }, refresh) {
     notify("Delivery resumed.");
     refresh();
   };
-  const end = pause.until_ms ? new Date(pause.until_ms).toLocaleString() : "somebody resumes it";
   return h(
     "section.verdict.warn",
     h("h2", "Delivery is paused"),
     h("p", pause.reason),
-    h("p.hint", "Paused ", ago(pause.since_ms), `, until ${end}.`),
+    h("p.hint", "Paused ", ago(pause.since_ms), `, until ${endOf(pause)}.`),
     askButton("Resume delivery", "Workers get the waiting work.", "Resume delivery", resume),
   );
 }

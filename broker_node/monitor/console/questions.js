@@ -1,22 +1,33 @@
 // The questions of agents, and answers that keep their type. Within this file, an answer is JSON text.
 import { labelOf, plain, schemaField } from "./form.js";
-import { jsonText } from "./json.js";
-import { askButton, client, notify } from "./session.js";
-import { ASKING } from "./states.js";
+import { jsonText, parseJson } from "./json.js";
+import { listIn } from "./schema.js";
+import { ask, client, drafts, notify } from "./session.js";
+import { ASKING, ENDED } from "./states.js";
+import { isAimed } from "./steady.js";
 import { button, h, set } from "./ui.js";
-import { isSealed, SEALED } from "./values.js";
+import { isSealed } from "./values.js";
+import { isCutByAgent, wordingView } from "./wording.js";
 
 export const isAsking = ({ state }) => ASKING.includes(state);
 const IS_VALUE = /^\s*(true\s*$|false\s*$|[[{])/;
 const AUTOMATIC = "text; but true, false, {…} and […] as JSON";
+const SENT = "The question comes back if the agent cannot use the answer.";
+const VERDICT_WAIT_MS = 20_000; // for each event of a task that has got an answer
+const VERDICT_EVENTS_MAX = 5; // until a worker has taken the answer, and has asked again
+const DRAFTS_MAX = 1000;
+
+// If the agent refuses an answer, the person gets it back as a draft, and can correct it.
+const draftKey = ({ task, question }) => jsonText([task, question]);
+const draftFor = (question) => (question.refusal ? drafts.get(draftKey(question)) : undefined);
 
 const choicesOf = ({ choices, type, schema }) =>
   choices ?? ((type ?? schema?.type) === "boolean" ? [true, false] : null);
-export const questionText = ({ question }) =>
-  isSealed(question) ? SEALED : plain(question ?? "The agent is waiting.");
 
 /** The question in the latest event of a task, in the form that TASK.TREE has. */
-export const questionIn = ({ events, reason }) => ({
+export const questionIn = ({ task, generation, events, reason }) => ({
+  task,
+  generation,
   question: events.at(-1)?.event ?? reason,
   ...events.at(-1)?.ask,
 });
@@ -42,11 +53,35 @@ export const answerSubtask = (address, { task }, question, answer) =>
     `{"id":${jsonText(question.id)},"answer":${answer}}`,
   );
 
+export const hasDraft = (question) => draftFor(question) !== undefined;
+
+export function keepDraft(question, answer) {
+  if (drafts.size >= DRAFTS_MAX) drafts.clear();
+  drafts.set(draftKey(question), answer);
+}
+
+/** For a page that does not follow its tasks: say so if the agent refuses the answer to `task`, and call `onRefused`. */
+export async function watchForRefusal(address, { task, generation }, onRefused) {
+  for (let events = 0; events < VERDICT_EVENTS_MAX; events++) {
+    const request = { after: generation, max_wait_ms: VERDICT_WAIT_MS };
+    const found = await client.request(`TASK.GET.${address}.${task}`, request).catch(() => null);
+    if (!found || ENDED.includes(found.state)) return;
+    if (isAsking(found)) {
+      const { refusal } = questionIn(found);
+      if (!refusal) return;
+      notify(`The agent has refused the answer: ${refusal}`);
+      return onRefused();
+    }
+    ({ generation } = found);
+  }
+}
+
 /** The fields of a dialog for one answer to all these questions. */
 export function answerFields(questions, label = "Answer") {
   const isAlike =
     new Set(questions.map((each) => jsonText([each.choices, each.type, each.schema]))).size === 1;
   const question = isAlike ? questions[0] : {};
+  const draft = questions.length === 1 ? draftFor(question) : undefined;
   const field = {
     label: question.type ? `${label} (${question.type})` : label,
     name: "answer",
@@ -57,11 +92,12 @@ export function answerFields(questions, label = "Answer") {
   if (options) return [{ ...field, kind: "select", options: ["", ...options] }, format("JSON")];
   if (question.schema) {
     const preset = questions.length === 1 ? question.default : undefined;
-    return [schemaField(question.schema, label, preset), format("JSON")];
+    return [schemaField(question.schema, label, draft ? parseJson(draft) : preset), format("JSON")];
   }
   const text = {
     ...field,
     kind: "textarea",
+    value: draft ? plain(parseJson(draft)) : "",
     rows: ["integer", "number"].includes(question.type) ? 1 : 6,
   };
   if (question.type) return [text, format(question.type === "string" ? "text" : "JSON")];
@@ -84,32 +120,80 @@ export function answerIn({ answer, format }) {
   return jsonText(answer);
 }
 
-/** A button for each choice. An agent that names neither choices nor a type gets Yes, No, or any other answer. */
+/**
+ * A button for each choice. An agent that names neither choices nor a type gets Yes, No, or any other answer.
+ * After an answer, a text takes the place of the buttons, so that nothing else moves there. `refresh` is called
+ * if the broker does not take the answer.
+ */
 export function answerButtons(question, send, refresh) {
   if (isSealed(question.question)) return null;
+  if (question.isForOthers) return h("p.problem", "You are not among those who may answer.");
+  const bar = h("div.bar.answers");
   const run = async (answer) => {
-    await send(answer).finally(refresh);
-    notify("Answer sent.");
+    bar.inert = true;
+    try {
+      await send(answer);
+    } catch (failure) {
+      refresh();
+      throw failure;
+    } finally {
+      bar.inert = false;
+    }
+    keepDraft(question, answer);
+    bar.style.minHeight = `${bar.getBoundingClientRect().height}px`;
+    bar.replaceChildren(set(h("span.sent", "Answer sent."), { tabIndex: -1 }));
+    bar.firstChild.focus({ preventScroll: true });
+    notify(`Answer sent. ${SENT}`);
   };
   const choose = (value) =>
-    button(labelOf(value), () => run(jsonText(value)).catch((failure) => notify(failure.message)));
+    button(labelOf(value), (event) => {
+      if (bar.inert || !isAimed(event)) return;
+      run(jsonText(value)).catch((failure) => notify(failure.message));
+    });
+  const openDialog = () =>
+    ask(
+      "Answer",
+      [wordingView(question), refusalView(question)],
+      [...answerFields([question]), ...consentFields([question])],
+      "Send the answer",
+      (values) => run(answerIn(values)),
+    );
   const choices = choicesOf(question);
-  const options = { fields: answerFields([question]) };
+  const isUntyped = !question.type && !question.schema;
+  const atOnce = isCutByAgent(question) ? [] : (choices ?? (isUntyped ? [true, false] : []));
+  bar.append(...atOnce.map(choose));
+  if (!choices || isCutByAgent(question)) bar.append(button("Answer", openDialog));
+  // No two questions have equal buttons, so a redraw never moves the focus to those of another one.
+  const name = `${question.task} ${question.id ?? question.generation}`;
+  for (const each of bar.children) each.dataset.question = name;
+  return bar;
+}
+
+/** The console cannot show what an agent has left out. So the person must confirm that she knows this. */
+export function consentFields(questions) {
+  if (!questions.some(isCutByAgent)) return [];
+  const box = set(h("input"), { type: "checkbox", name: "unseen", required: true });
+  return [{ view: h("label.check", box, "I answer although I have not seen all arguments") }];
+}
+
+/** Why the agent asks again. */
+export function refusalView(question) {
+  if (!question.refusal) return null;
+  const draft = draftFor(question);
   return h(
-    "div.bar.answers",
-    (choices ?? (question.type || question.schema ? [] : [true, false])).map(choose),
-    !choices &&
-      askButton(
-        "Answer",
-        questionText(question),
-        "Send the answer",
-        (values) => run(answerIn(values)),
-        options,
-      ),
+    "div.refusal",
+    h("p.problem", "The agent has refused the last answer: ", question.refusal),
+    draft && h("p.hint", "You had sent: ", plain(parseJson(draft))),
   );
 }
 
-export function questionView(question, send, refresh) {
+export function approversView({ approvers }) {
+  const names = listIn(approvers).map((each, at) => [at > 0 && ", ", h("bdi.user", each)]);
+  return names.length > 0 && h("p.hint", "Only these may answer: ", names);
+}
+
+/** `more`: further lines at its end. */
+export function questionView(question, send, refresh, more) {
   const end =
     "default" in question && !isSealed(question.question)
       ? `the answer is “${labelOf(question.default)}”`
@@ -117,9 +201,12 @@ export function questionView(question, send, refresh) {
   return h(
     "section.verdict.warn",
     h("h2", question.agent || question.mail_address || "The agent", " asks"),
-    set(h("p.question", questionText(question)), { tabIndex: 0 }),
+    h("div.question", wordingView(question)),
+    refusalView(question),
     answerButtons(question, send, refresh),
+    approversView(question),
     question.deadline_ms > 0 &&
       h("p.hint", `At ${new Date(question.deadline_ms).toLocaleString()}, ${end}.`),
+    more,
   );
 }

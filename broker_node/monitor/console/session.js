@@ -8,6 +8,7 @@ const NAMES_MAX = 10_000;
 const DEAD_OF_AGENT = /\.[a-z0-9]{8}\.dead$/; // an address with the hash of a name
 const names = new Map(); // by mailbox id: a promise of the address; empty if this user may not know it
 const agentNames = new Map(); // by address: a promise of `nameOf`
+export const drafts = new Map(); // by question: the latest answer from this tab, see questions.js
 const dialog = document.getElementById("dialog");
 const notice = document.getElementById("notice");
 
@@ -202,7 +203,7 @@ export function ask(title, text, fields, verb, action) {
   const form = h(
     "form",
     set(h("h2", title), { id: "dialog-title" }),
-    text && h("p", text),
+    text && h("div.text", text),
     inputs,
     problem,
     h("div.actions", close, submit),
@@ -223,43 +224,10 @@ export function askButton(title, text, verb, action, { fields = [], kind = "" } 
   return button(title, () => ask(title, text, fields, verb, action), kind);
 }
 
-export function askLogin(onLogin) {
-  const fields = [
-    { label: "User (empty for an API key or token)", name: "user", autocomplete: "username" },
-    {
-      label: "Password, API key or token",
-      name: "secret",
-      type: "password",
-      autocomplete: "current-password",
-      required: true,
-    },
-  ];
-  const warning = isSecureContext
-    ? ""
-    : "This connection is not encrypted: others on the network can read your password.";
-  ask("Log in", warning, fields, "Log in", async ({ user, secret }) => {
-    await client.login(user ? { user, pass: secret } : { auth_token: secret });
-    names.clear();
-    agentNames.clear();
-    onLogin();
-  });
-}
-
-/** Log in with the secret of a link: a code that works once, or a key. */
-export async function loginByLink(secret) {
-  if (!secret.startsWith("mq9code_")) return client.login({ auth_token: secret });
-  const response = await fetch("login", {
-    method: "POST",
-    headers: { "Mq9-Code": secret },
-    signal: AbortSignal.timeout(PAGE_TIMEOUT_MS),
-  });
-  const { key, error } = await response.json();
-  if (error) throw new Error(error);
-  return client.login({ auth_token: key });
-}
-
-export function logout() {
-  client.logout();
+/** Drop what the console has learned with the rights of a user. */
+export function forgetUser() {
   names.clear();
   agentNames.clear();
+  drafts.clear();
+  dialog.close();
 }

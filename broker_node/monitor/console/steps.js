@@ -1,4 +1,5 @@
 // The steps and signals of a task on one time axis. The page knows all, but draws and reads the results of only the latest ones.
+import { answeredView } from "./answered.js";
 import { folded, mayStartForm, Scopes } from "./folding.js";
 import { jsonText } from "./json.js";
 import { client, unless } from "./session.js";
@@ -11,6 +12,7 @@ const PREVIEW_CHARS = 120;
 // The fields in the value of a row: docs/design/replay.md#journal.
 const CLIENT_FIELDS = [
   ...["result", "parts", "bytes", "default", "id", "node", "reason", "state", "candidates"],
+  "answered",
   ...["fits", "unfit", "types", "subclasses", "class", "base"], // what a replay needs to restore the type
 ];
 // For each kind of row: its word, and the class of its bar.
@@ -156,7 +158,8 @@ export class Steps {
         row.error && h("p.problem", row.error),
         row.items ? this.#itemsView(row, rowView, showMore) : this.#resultView(row),
       ];
-      return h("li", label, h("div.track", bar), times, outcome);
+      const answered = row.kind === "answer" && answeredView(row.value?.answered);
+      return h("li", label, h("div.track", bar), times, outcome, answered);
     };
     const total = h(
       "span",

@@ -1,4 +1,5 @@
 // The page of one task: why it waits or has failed, what it got and returned, and what its workers did.
+import { answeredView, answersView } from "./answered.js";
 import { jsonText } from "./json.js";
 import {
   answerFields,
@@ -15,7 +16,7 @@ import { Steps } from "./steps.js";
 import { ACTIONS, attemptOf, isOpen, isPlannedWait, stateBadge, waitingView } from "./tasks.js";
 import { tracebackView } from "./traceback.js";
 import { treeView } from "./tree.js";
-import { badge, elapsed, facts, h, keepFocus, link, plural, section, set } from "./ui.js";
+import { badge, elapsed, facts, h, link, Place, plural, section, set } from "./ui.js";
 import { table, usageText } from "./ui.js";
 import { isSealed, isSealedMessage, messageValueView, SEALED, valueView } from "./values.js";
 
@@ -43,6 +44,7 @@ export async function task({ parts: [address, id], refresh, isShown }) {
     found.input && section("Input", messageValueView(found.input)),
     found.result !== undefined &&
       section("Result", valueView(found.result, found.result_object || found.result_files)),
+    answersView(found.answers),
     found.tree.length > 0 && section("Timeline", treeView(withWaits(found), Date.now())),
     found.trimmed &&
       h(
@@ -85,23 +87,6 @@ export async function task({ parts: [address, id], refresh, isShown }) {
   follow();
   showOutput(address, id, output, isShown);
   return places.map((each) => each.element).toSpliced(5, 0, output); // below the result
-}
-
-/** A part of the page that is replaced only if it changes. So selected text, the focus and opened details stay. */
-class Place {
-  element = h("div");
-  #drawn = null;
-
-  constructor(view) {
-    this.update(view);
-  }
-
-  update(view) {
-    const next = h("div", view);
-    if (next.isEqualNode(this.#drawn)) return;
-    this.#drawn = next.cloneNode(true);
-    keepFocus(this.element, () => this.element.replaceChildren(next));
-  }
 }
 
 /** The task with its `tree`. `known`: the events that the page already has. */
@@ -306,8 +291,8 @@ function questionViews(address, found, refresh) {
     set(questionView(question, send, refresh), { id: `question-${id}` });
   const others = found.tree
     .slice(found.question_id ? 0 : 1)
-    .flatMap(({ question, agent, mail_address }) =>
-      question ? { ...question, agent, mail_address } : [],
+    .flatMap(({ question, agent, mail_address, reason }) =>
+      question ? { ...question, task: found.task, agent, mail_address, reason } : [],
     );
   return [
     isAsking(found) &&
@@ -349,13 +334,14 @@ function attemptView(run, index, all) {
 
 function eventView(
   { generation, state, time_ms: timeMs, reason, event, message },
-  { created_ms: startMs, input },
+  { created_ms: startMs, input, answers = [] },
 ) {
   const time = set(h("time.hint", `after ${elapsed(timeMs - startMs)}`), { title: timeOf(timeMs) });
   const isInput = input && generation === 1;
   const details = [
     event !== undefined && valueView(event),
     message && !isInput && messageValueView(message),
+    answeredView(answers.find((each) => each.generation === generation && !each.node)),
   ];
   return h(`li.${state}`, h("p", badge(state), " ", time, " ", reason), details);
 }

@@ -4,9 +4,13 @@ import {
   answerFields,
   answerIn,
   answerTask,
+  approversView,
+  consentFields,
   isAsking,
+  keepDraft,
   questionIn,
-  questionText,
+  refusalView,
+  watchForRefusal,
 } from "./questions.js";
 import { forEach, Outcome, Selection } from "./selection.js";
 import { addressOf, client, collect, findMailboxes, nameOf, namesHint, unless } from "./session.js";
@@ -14,6 +18,7 @@ import { ASKING, ENDED } from "./states.js";
 import { totalsView } from "./totals.js";
 import { ago, badge, choice, count, h, link, linkTo, plural, set, table } from "./ui.js";
 import { isSealed } from "./values.js";
+import { beginningOf, isShort, questionText, wordingView } from "./wording.js";
 
 // For each list: the text of its link, the states of its tasks, and the text if it is empty.
 const LISTS = {
@@ -39,13 +44,20 @@ const FILTERS = {
   since: ["Changed after", "datetime-local"],
   until: ["Changed before", "datetime-local"],
 };
+const STATES_OF_WAITS = {
+  __proto__: null,
+  sleep: "waiting",
+  signal: "waiting",
+  paused: "paused",
+  delivery_paused: "delivery paused",
+};
 
 export const isOpen = ({ state }) => !ENDED.includes(state);
 export const isPlannedWait = (waiting) =>
   ["sleep", "signal", "children"].includes(waiting?.code) && !waiting.kept_error;
 /** A task that waits for a time or for a signal has the state `working`, but no worker. */
 export const stateBadge = ({ state, waiting }) =>
-  badge({ sleep: "waiting", signal: "waiting", paused: "paused" }[waiting?.code] ?? state);
+  badge(STATES_OF_WAITS[waiting?.code] ?? state);
 /** `attempt` in a reply also counts the runs after waits. */
 export const attemptOf = ({ attempt, failed_attempts: failed = 0 }) => attempt && failed + 1;
 
@@ -263,7 +275,8 @@ async function mailboxesWith(states, { questions, failed, stuck }, agent = "") {
 }
 
 /** Why a task waits, with a link to the cause. */
-export function waitingView(address, { code, text, task, expected, actual }) {
+export function waitingView(address, { code, text, task, expected, actual, successor }) {
+  if (successor) return [text, ". ", link(`See ${successor}`, ["agent", successor])];
   if (expected || actual) return `${text}; expected ${expected}, got ${actual}`;
   const isOption = ["rate_limit", "webhook_failing", "missing_grant", "delivery_paused"].includes(
     code,
@@ -274,15 +287,29 @@ export function waitingView(address, { code, text, task, expected, actual }) {
   return [text, more && [". ", more]];
 }
 
+/** Answer a task of the list. The list shows its question again if the agent refuses the answer. */
+async function answerListed(task, answer, refresh) {
+  const { hash } = location;
+  await answerTask(task.mail_address, task, answer);
+  keepDraft(task.question, answer);
+  watchForRefusal(task.mail_address, task, () => hash === location.hash && refresh());
+}
+
 function explanation(task, refresh) {
   const { mail_address: address, question, waiting, reason } = task;
   if (task.running) return `running ${task.running.join(", ")}`;
   if (!question) return waiting ? waitingView(address, waiting) : (reason || "–").slice(0, 300);
   const hasChoices = question.choices?.length <= BUTTONS_MAX || question.type === "boolean";
+  const notes = [refusalView(question), waiting?.repeated && h("p.hint", waiting.text)];
+  if (!isShort(question)) {
+    const more = link("Read the whole question", ["task", address, task.task]);
+    return [beginningOf(question), h("p", more), notes, approversView(question)];
+  }
   return [
-    questionText(question).slice(0, 300),
-    waiting?.repeated && h("p.hint", waiting.text),
-    hasChoices && answerButtons(question, (answer) => answerTask(address, task, answer), refresh),
+    wordingView(question),
+    notes,
+    hasChoices && answerButtons(question, (answer) => answerListed(task, answer, refresh), refresh),
+    approversView(question),
   ];
 }
 
@@ -330,18 +357,19 @@ async function taskTable(list, withMailbox, empty, refresh) {
   };
   const answerDialog = (chosen) => {
     const questions = chosen.map((each) => each.question);
-    const texts = [...Map.groupBy(questions, questionText)].map(([text, same]) =>
-      h("span", `${count(same.length)} × ${text}`),
+    const texts = [...Map.groupBy(questions, questionText).values()].map((same) =>
+      h("div", `${count(same.length)} × `, wordingView(same[0]), refusalView(same[0])),
     );
     const text = [
       texts.length > 1 && h("b", "The questions differ, but all will get the same answer."),
-      h("span.questions", texts),
+      h("div.questions", texts),
     ];
-    const send = (values) => forAll(chosen, "answered", answerTask)(answerIn(values));
+    const sendOne = (_address, task, answer) => answerListed(task, answer, refresh);
+    const send = (values) => forAll(chosen, "answered", sendOne)(answerIn(values));
     return [
       `Answer ${plural(chosen.length, "task")}`,
       text,
-      answerFields(questions),
+      [...answerFields(questions), ...consentFields(questions)],
       "Send the answer",
       send,
     ];

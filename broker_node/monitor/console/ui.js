@@ -2,8 +2,9 @@
 import { jsonText } from "./json.js";
 
 // Characters that a reader cannot see, or that change the direction of the text around them.
+// An emoji keeps the selector of its colored form.
 const HIDDEN =
-  /[\0-\x08\x0b-\x1f\x7f-\x9f\xad\u061c\u115f\u1160\u17b4\u17b5\u180e\u200b-\u200f\u2028-\u202e\u2060-\u206f\u3164\ufeff\uffa0\u{e0000}-\u{e0fff}]/gu;
+  /(?![\t\n])(?!(?<=\p{Extended_Pictographic})\ufe0f)[\p{Cc}\p{Cf}\p{Cs}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}]/gu;
 const PAYLOAD_CHARS = 4000; // shown at first
 const HEX_BYTES = 1024;
 
@@ -47,6 +48,23 @@ export function keepFocus(part, redraw) {
   if (document.activeElement !== after) focusPage();
 }
 
+/** A part of the page that is replaced only if it changes. So selected text, the focus and opened details stay. */
+export class Place {
+  element = h("div");
+  #drawn = null;
+
+  constructor(view) {
+    this.update(view);
+  }
+
+  update(view) {
+    const next = h("div", view);
+    if (next.isEqualNode(this.#drawn)) return;
+    this.#drawn = next.cloneNode(true);
+    keepFocus(this.element, () => this.element.replaceChildren(next));
+  }
+}
+
 export const section = (title, ...children) => h("section", h("h2", title), children);
 export const button = (text, onclick, kind = "") =>
   set(h("button", text), { type: "button", className: kind, onclick });
@@ -74,6 +92,8 @@ const WORDS = {
 };
 export const badge = (state) =>
   h(`span.badge.${String(state).replace(/[^a-z-]/g, "")}`, WORDS[state] ?? state);
+
+export const hasHiddenCharacters = (text) => text.search(HIDDEN) >= 0;
 
 /** Text with its hidden characters as visible codes. */
 function visible(text) {

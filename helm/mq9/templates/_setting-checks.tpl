@@ -151,6 +151,9 @@ is empty. Argument: (dict "prefix" "MQ9_" "settings" {...} "env" extraEnv).
 {{- if has $count (list 1 2) }}
 {{- fail (printf "%s.settings needs all of oauth_issuer, oauth_audience and oauth_keys, or none of them" .key) }}
 {{- end }}
+{{- if and .given.oauth_client_id (not $count) }}
+{{- fail (printf "%s.settings.oauth_client_id needs oauth_issuer" .key) }}
+{{- end }}
 {{- /* A restore leaves an access file in the data directory. */}}
 {{- $hasUsers := or .given.access_file (include "mq9.isCluster" .root) (dig "restore" "from" "" .root.Values.AsMap) }}
 {{- if and $count (not $hasUsers) }}

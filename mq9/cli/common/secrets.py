@@ -21,6 +21,7 @@ VARIABLES: Final = {
     "--password-alternate": "MQ9_PASSWORD_ALTERNATE",
     "--token": "MQ9_TOKEN",
     "--token-alternate": "MQ9_TOKEN_ALTERNATE",
+    "--oauth-client-secret": "MQ9_OAUTH_CLIENT_SECRET",
     "--embedding-key": "MQ9_EMBEDDING_KEY",
     "--cluster-token": "MQ9_CLUSTER_TOKEN",
     "--cluster-token-alternate": "MQ9_CLUSTER_TOKEN_ALTERNATE",

@@ -1,0 +1,72 @@
+// Single sign-on. The person logs in at the provider, and the broker exchanges the tokens: see console_login.py.
+const STARTED = "mq9.login"; // in the storage of this tab, while the person is at the provider
+const TIMEOUT_MS = 30_000;
+const RENEWAL_SHARE = 0.75; // of the lifetime of a token
+const RETRY_MS = 5000; // after a renewal that has not reached the provider
+
+const consoleUrl = () => new URL("./", location.href).href;
+
+/** An error has `isFinal` if a repetition would fail too. */
+async function post(step, fields) {
+  const response = await fetch(`sso/${step}`, {
+    method: "POST",
+    headers: { "Content-Type": "application/json" },
+    body: JSON.stringify({ ...fields, redirect_uri: consoleUrl() }),
+    signal: AbortSignal.timeout(TIMEOUT_MS),
+  }).catch(() => null);
+  const reply = await response?.json().catch(() => null);
+  if (reply && !reply.error) return reply;
+  const failure = new Error(reply?.error ?? "the broker is not responding");
+  throw Object.assign(failure, { isFinal: response?.status === 400 });
+}
+
+/** Leave for the provider. The person comes back to the present page. */
+export async function startLogin() {
+  const { url, ...secrets } = await post("start", {});
+  sessionStorage.setItem(STARTED, JSON.stringify({ ...secrets, hash: location.hash }));
+  location.assign(url);
+}
+
+/** The new session, if the provider has just sent the person here; otherwise null. */
+export async function finishLogin() {
+  const reply = new URLSearchParams(location.search);
+  if (!reply.has("state") || !(reply.has("code") || reply.has("error"))) return null;
+  const { state, hash = "", ...secrets } = JSON.parse(sessionStorage.getItem(STARTED) ?? "{}");
+  sessionStorage.removeItem(STARTED);
+  history.replaceState(null, "", consoleUrl() + hash); // the history must not keep the code
+  // Otherwise a link could log a person in as somebody else.
+  if (reply.get("state") !== state) throw new Error("this tab has not started it");
+  if (reply.has("error"))
+    throw new Error(`the provider says “${reply.get("error_description") ?? reply.get("error")}”`);
+  return withTokens({}, await post("finish", { ...secrets, code: reply.get("code") }));
+}
+
+/** A provider need not repeat the tokens that stay valid. */
+const withTokens = (session, reply) => ({
+  name: reply.name ?? session.name,
+  token: reply.token,
+  idToken: reply.id_token ?? session.idToken,
+  refreshToken: reply.refresh_token ?? session.refreshToken,
+  renewalMs: Date.now() + Math.max(RENEWAL_SHARE * reply.valid_ms, 1000),
+  expiresMs: Date.now() + reply.valid_ms,
+});
+
+export const isRenewalDue = (session) =>
+  Boolean(session?.refreshToken) && Date.now() >= session.renewalMs;
+
+/** The next session, or null if the provider has ended it. During an outage, a token serves until it expires. */
+export async function renewed(session) {
+  try {
+    return withTokens(session, await post("renew", { refresh_token: session.refreshToken }));
+  } catch (failure) {
+    if (failure.isFinal) return null;
+    if (Date.now() < session.expiresMs) return { ...session, renewalMs: Date.now() + RETRY_MS };
+    throw new Error(`Your login cannot be renewed: ${failure.message}.`);
+  }
+}
+
+/** End the session at the provider too, so that the next person at this browser must log in. */
+export async function endSession({ idToken, refreshToken }) {
+  const { url } = await post("logout", { id_token: idToken, refresh_token: refreshToken });
+  if (url) location.assign(url);
+}
