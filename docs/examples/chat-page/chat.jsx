@@ -14,7 +14,13 @@ const chat = new Chat({
   sendAutomaticallyWhen: hasAnswers,
 });
 
-const show = (value) => (typeof value === "string" ? value : JSON.stringify(value, null, 2));
+// A person must see what she approves, so invisible characters become codes.
+const HIDDEN = /(?![\t\n])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}]/gu;
+const codeOf = (character) => `[U+${character.codePointAt(0).toString(16).toUpperCase()}]`;
+const textOf = (value) => (typeof value === "string" ? value : JSON.stringify(value, null, 2));
+const show = (value) => textOf(value)?.replace(HIDDEN, codeOf);
+// The second click of a double click could meet the next question.
+const once = (action) => (event) => event.detail < 2 && action();
 
 function App() {
   const { messages, status, error, sendMessage, stop, regenerate } = useChat({
@@ -96,8 +102,8 @@ function Part({ part, canAnswer }) {
       )}
       {canAnswer && part.state === "approval-requested" && (
         <div>
-          <button onClick={() => decide(true)}>Approve</button>{" "}
-          <button onClick={() => decide(false)}>Deny</button>
+          <button onClick={once(() => decide(true))}>Approve</button>{" "}
+          <button onClick={once(() => decide(false))}>Deny</button>
         </div>
       )}
       {canAnswer && part.state === "input-available" && !part.providerExecuted && (
@@ -122,7 +128,7 @@ function Answer({ part }) {
   }
   if (choices.length)
     return choices.map((choice) => (
-      <button key={show(choice)} onClick={() => answer(choice)}>
+      <button key={show(choice)} onClick={once(() => answer(choice))}>
         {show(choice)}
       </button>
     ));
