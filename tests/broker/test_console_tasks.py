@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
@@ -12,11 +11,11 @@ from urllib.request import urlopen
 import pytest
 
 from mq9.testing.server import MemoryServer
+from tests.broker.console_tasks import BOX, DOCUMENT, boss, see, submit, tab, take, update
 from tests.support.browser import Browser
-from tests.support.console import DOCUMENT as USERS
 from tests.support.console import (
     checked_command,
-    chromium,  # noqa: F401  # a fixture
+    chromium,
     click,
     confirm,
     fill_in,
@@ -26,57 +25,10 @@ from tests.support.console import (
 from tests.support.raw import RawClient
 from tests.support.server import ServerProcess
 
-DOCUMENT = USERS + "\nboss may manage, receive $agents.>"  # rita may only send to letters.>
-BOX = "letters.in"
+__all__ = ["DOCUMENT", "boss", "chromium", "tab"]  # fixtures, and the access document of `server`
 MARKUP = "<img src=x><b>bold</b>"
 
 pytestmark = [pytest.mark.slow, pytest.mark.server(monitor_port=0)]
-
-
-@pytest.fixture
-def boss(server: ServerProcess) -> RawClient:
-    login: dict[str, Any] = {"user": "boss", "pass": "b secret"}
-    client = server.raw(**login)
-    checked_command(
-        client, "MAILBOX.CREATE", {"name": BOX, "dead_letter": "dead", "agent": "Post Office"}
-    )
-    return client
-
-
-@pytest.fixture
-def tab(chromium: Browser, server: ServerProcess) -> Iterator[Browser]:  # noqa: F811
-    log_in(chromium, server, "boss", "")
-    chromium.log.clear()
-    yield chromium
-    assert not [
-        entry
-        for entry in chromium.log
-        if "Content Security Policy" in entry or "exceptionThrown" in entry
-    ]
-
-
-def _submit(boss: RawClient, body: Any = b"x", **headers: str) -> str:
-    return str(checked_command(boss, f"MSG.SEND.{BOX}", body, mq9_task="new", **headers)["task"])
-
-
-def _take(boss: RawClient, address: str = BOX) -> Any:
-    config = {"fence": True, "worker": "host:7", "num_msgs": 1, "max_wait_ms": 9000}
-    request = {"group_name": "g", "deliver": "earliest", "encoding": "text", "config": config}
-    (message,) = checked_command(boss, f"MSG.FETCH.{address}", request)["messages"]
-    return message
-
-
-def _update(boss: RawClient, message: Any, state: str, address: str = BOX, **fields: Any) -> None:
-    checked_command(
-        boss,
-        f"TASK.UPDATE.{address}.{message['task']}",
-        {"fence": message["fence"], "state": state, **fields},
-    )
-
-
-def _see(tab: Browser, *texts: str) -> None:
-    for text in texts:
-        tab.wait_for(text_has(text))
 
 
 # What the agent asks for, the button, what the person types, and the type and payload of the answer.
@@ -94,41 +46,41 @@ ANSWERS: list[tuple[Any, str, str, tuple[str, str]]] = [
 
 
 def test_answers_keep_their_type(tab: Browser, boss: RawClient) -> None:
-    tab.run(f"location.hash = '#/task/{BOX}/{_submit(boss)}'")
-    message = _take(boss)
+    tab.run(f"location.hash = '#/task/{BOX}/{submit(boss)}'")
+    message = take(boss)
     for number, (ask, button, typed, expected) in enumerate(ANSWERS):
-        _update(boss, message, "input-required", event=f"Question {number}", ask=ask)
+        update(boss, message, "input-required", event=f"Question {number}", ask=ask)
         tab.wait_for(
             f"document.querySelector('.question').innerText === 'Question {number}' && {click(button, '.answers')}"
         )
         if typed:
             tab.run(f"{fill_in('answer', typed)}; {confirm()}")
         tab.wait_for("!document.querySelector('.question, dialog[open]')")
-        message = _take(boss)
+        message = take(boss)
         assert (message["headers"]["mq9-type"], message["payload"]) == expected
 
 
 def test_numbers_keep_their_digits(tab: Browser, boss: RawClient) -> None:
-    task = _submit(boss)
+    task = submit(boss)
     tab.run(f"location.hash = '#/task/{BOX}/{task}'")
-    message = _take(boss)
+    message = take(boss)
     step = {"kind": "step", "name": "find", "key": "k", "value": {"result": {"post": 2**60}}}
-    _update(boss, message, "working", steps=[step])
-    _update(boss, message, "input-required", event={"account": -(2**62) - 1})
-    _see(tab, f'"post":{2**60}', f'"account":{-(2**62) - 1}')
+    update(boss, message, "working", steps=[step])
+    update(boss, message, "input-required", event={"account": -(2**62) - 1})
+    see(tab, f'"post":{2**60}', f'"account":{-(2**62) - 1}')
 
     checked_command(boss, f"MSG.SEND.{BOX}", b"yes", mq9_task=task)
     numbers = ["98765432109876543.21", "123456789.123456789", str(2**70)]
-    update = {"fence": _take(boss)["fence"], "state": "completed", "result": ["NUMBERS"]}
-    body = json.dumps(update).replace('"NUMBERS"', ",".join(numbers))
+    end = {"fence": take(boss)["fence"], "state": "completed", "result": ["NUMBERS"]}
+    body = json.dumps(end).replace('"NUMBERS"', ",".join(numbers))
     checked_command(boss, f"TASK.UPDATE.{BOX}.{task}", body.encode())
-    _see(tab, *numbers)
+    see(tab, *numbers)
 
 
 def test_overview_reports_nothing_before_it_has_a_state(tab: Browser, boss: RawClient) -> None:
-    _submit(boss)
-    _update(boss, _take(boss), "input-required", event="Which year?")
-    _see(tab, "1 task waits for an answer", "Input required")
+    submit(boss)
+    update(boss, take(boss), "input-required", event="Which year?")
+    see(tab, "1 task waits for an answer", "Input required")
     tab.run(f"{click('Log out', 'header')}; location.hash = '#//600'")
     tab.wait_for("window.firstVerdict ??= document.querySelector('.verdict h1')?.innerText")
     assert "attention" in tab.run("window.firstVerdict")
@@ -148,40 +100,40 @@ def test_page_explains_a_failure_and_runs_the_task_again(
         "parts": 2,
         "sha256": hashlib.sha256(content).hexdigest(),
     }
-    task = _submit(
+    task = submit(
         boss,
         {"note": MARKUP, "order": 2**53 + 1, "scan": {"$object": reference}},
         mq9_files=f"{file} 2 {BOX}",
     )
     tab.run(f"location.hash = '#/task/{BOX}/{task}'")
-    _see(tab, "Why it is waiting", MARKUP, "9007199254740993")
-    message = _take(boss)
+    see(tab, "Why it is waiting", MARKUP, "9007199254740993")
+    message = take(boss)
     checked_command(
         boss,
         f"TASK.EMIT.{BOX}.{task}",
         {"fence": message["fence"], "number": 1, "parts": ["I read ", MARKUP]},
     )
-    _see(tab, f"I read {MARKUP}")
+    see(tab, f"I read {MARKUP}")
     failure = {"outcome": "dead", "reason": "no stock", "traceback": f"line 12 {MARKUP}"}
     checked_command(
         boss,
         f"MSG.ACK.{BOX}",
         {"group_name": "g", "msg_id": message["msg_id"], "fence": message["fence"], **failure},
     )
-    _see(tab, "Why it failed", "no stock", "host:7", f"line 12 {MARKUP}", "Dead letter")
+    see(tab, "Why it failed", "no stock", "host:7", f"line 12 {MARKUP}", "Dead letter")
     assert tab.run("!document.querySelector('main img')")
     assert tab.download(click("Download scan"), tmp_path) == content
     log_in(tab, server, "boss", "")
     # its dead letter is no second thing
-    _see(tab, "1 task has failed", "1 thing needs your attention")
+    see(tab, "1 task has failed", "1 thing needs your attention")
 
     log_in(tab, server, "rita", f"task/{BOX}/{task}")
-    _see(tab, "no stock", "Attempt 1")
+    see(tab, "no stock", "Attempt 1")
     assert not tab.run(text_has("Traceback"))
     tab.run(f"{click('Retry')}; {confirm()}")
-    _see(tab, "Why it is waiting")
-    _update(boss, _take(boss), "completed", result={"sent": True})
-    _see(tab, '"sent": true', "Attempt 2")
+    see(tab, "Why it is waiting")
+    update(boss, take(boss), "completed", result={"sent": True})
+    see(tab, '"sent": true', "Attempt 2")
 
 
 def test_page_says_why_an_agent_has_the_task(tab: Browser, boss: RawClient) -> None:
@@ -192,20 +144,20 @@ def test_page_says_why_an_agent_has_the_task(tab: Browser, boss: RawClient) -> N
         boss, "AGENT.SEND", b"x", mq9_task="new", mq9_capability="sorts letters"
     )["task"]
     tab.run(f"location.hash = '#/task/{BOX}/{task}'")
-    _see(tab, "Why this agent", "best fit", "sorter", "chosen")
+    see(tab, "Why this agent", "best fit", "sorter", "chosen")
 
 
 def test_caller_answers_a_subtask_without_a_grant(
     tab: Browser, boss: RawClient, server: ServerProcess
 ) -> None:
     checked_command(boss, "MAILBOX.CREATE", {"name": "stamps"})
-    task = _submit(boss)
-    child = {"fence": _take(boss)["fence"], "key": "k", "sends": [{"to": "stamps", "payload": "x"}]}
+    task = submit(boss)
+    child = {"fence": take(boss)["fence"], "key": "k", "sends": [{"to": "stamps", "payload": "x"}]}
     checked_command(boss, f"TASK.SUBMIT.{BOX}.{task}", child)
     ask = {"type": "boolean", "timeout_ms": 600_000, "default": True}
-    _update(boss, _take(boss, "stamps"), "input-required", "stamps", event="By air?", ask=ask)
+    update(boss, take(boss, "stamps"), "input-required", "stamps", event="By air?", ask=ask)
     log_in(tab, server, "rita", f"task/{BOX}/{task}")
-    _see(tab, "stamps asks", "By air?", "the answer is “Yes”", "↳ stamps")
+    see(tab, "stamps asks", "By air?", "the answer is “Yes”", "↳ stamps")
     assert tab.run(
         "[...document.querySelectorAll('.tree li + li .track *')].map(each => each.className)"
     ) == [
@@ -215,21 +167,21 @@ def test_caller_answers_a_subtask_without_a_grant(
     ]
     tab.run(click("No", ".answers"))
     tab.wait_for("!document.querySelector('.question')")
-    assert _take(boss, "stamps")["payload"] == "false"
+    assert take(boss, "stamps")["payload"] == "false"
 
 
 def test_sealed_task_shows_no_content_and_takes_no_answer(tab: Browser, boss: RawClient) -> None:
-    task = _submit(boss, b"CIPHER", mq9_sealed="1 key")
-    _update(
+    task = submit(boss, b"CIPHER", mq9_sealed="1 key")
+    update(
         boss,
-        _take(boss),
+        take(boss),
         "input-required",
         event={"$sealed": "CIPHER"},
         steps=[{"kind": "step", "name": "CIPHER", "value": {"$sealed": "CIPHER"}}],
     )
     for page, text in ((f"task/{BOX}/{task}", "Steps"), ("tasks", "Tasks in all")):
         tab.run(f"location.hash = '#/{page}'")
-        _see(tab, text, "Sealed: only the caller")
+        see(tab, text, "Sealed: only the caller")
         assert not tab.run(f"{text_has('CIPHER')} || {click('Answer')} || {click('Send a signal')}")
 
 
@@ -238,9 +190,9 @@ def test_person_finds_tasks_by_id_time_agent_and_key(tab: Browser, boss: RawClie
     other = checked_command(
         boss, "MSG.SEND.other", b"x", mq9_task="new", mq9_msg_id="users/annabellesmith"
     )["task"]
-    first, second = _submit(boss, mq9_fair_key="a&b/c"), _submit(boss)
+    first, second = submit(boss, mq9_fair_key="a&b/c"), submit(boss)
     tab.run("location.hash = '#/tasks'")
-    _see(tab, "No tasks need")
+    see(tab, "No tasks need")
     for name, value, expected in (
         ("id", f"{BOX}/{second[:12]}", [second]),
         ("id", "users/annabellesmith", [other]),
@@ -261,8 +213,8 @@ def test_person_finds_tasks_by_id_time_agent_and_key(tab: Browser, boss: RawClie
 
 
 def test_retry_of_all_failed_tasks_spares_canceled_ones(tab: Browser, boss: RawClient) -> None:
-    failed, canceled = _submit(boss), _submit(boss)
-    _update(boss, _take(boss), "failed", reason=MARKUP)
+    failed, canceled = submit(boss), submit(boss)
+    update(boss, take(boss), "failed", reason=MARKUP)
     checked_command(boss, f"TASK.CANCEL.{BOX}.{canceled}", {})
     tab.run(f"location.hash = '#/tasks/{BOX}'")
     tab.wait_for(click("Retry all failed"))
@@ -270,7 +222,7 @@ def test_retry_of_all_failed_tasks_spares_canceled_ones(tab: Browser, boss: RawC
         "document.querySelector('dialog[open] h2').innerText === 'Retry 1 task' && !document.querySelector('main img')"
     )
     tab.run(confirm())
-    assert _take(boss)["task"] == failed
+    assert take(boss)["task"] == failed
 
 
 def _step_lines(tab: Browser) -> list[str]:
@@ -285,7 +237,7 @@ def _step_lines(tab: Browser) -> list[str]:
 def test_person_reads_steps_signals_and_retries_from_a_step(
     tab: Browser, boss: RawClient, server: ServerProcess
 ) -> None:
-    task = _submit(boss)
+    task = submit(boss)
     steps = [
         {"kind": "failure", "name": "draft", "error": f"busy {MARKUP}", "duration_ms": 30},
         {
@@ -296,35 +248,35 @@ def test_person_reads_steps_signals_and_retries_from_a_step(
         },
         {"kind": "step", "name": MARKUP, "value": {"result": "word " * 100 + "END"}},
     ]
-    _update(boss, _take(boss), "working", steps=steps, wait={"signals": ["paid"]})
+    update(boss, take(boss), "working", steps=steps, wait={"signals": ["paid"]})
     log_in(tab, server, "rita", f"task/{BOX}/{task}")
-    _see(tab, "took 1.2 s, 2 attempts")
+    see(tab, "took 1.2 s, 2 attempts")
     assert not tab.run(text_has("Dear Ada"))
 
     log_in(tab, server, "boss", f"task/{BOX}/{task}")
-    _see(tab, "Dear Ada", "paid", f"busy {MARKUP}")
+    see(tab, "Dear Ada", "paid", f"busy {MARKUP}")
     assert not tab.run(text_has("Letter"))
     assert not tab.run(
         f"document.querySelector('main img, .verdict.bad, .verdict.warn') !== null || {text_has('END')}"
     )
     tab.run(click("word word", ".steps"))
-    _see(tab, "END")
+    see(tab, "END")
     tab.run(f"{click('Send a signal')}; {fill_in('answer', '[350]')}; {confirm()}")
     (signal,) = checked_command(boss, f"TASK.SIGNALS.{BOX}.{task}", {"max_wait_ms": 20_000})[
         "signals"
     ]
     assert (signal["name"], signal["value"]) == ("paid", [350])
 
-    _update(boss, _take(boss), "failed", reason="no stamps")
-    _see(tab, "no stamps", "[350]")
+    update(boss, take(boss), "failed", reason="no stamps")
+    see(tab, "no stamps", "[350]")
     tab.run(f"{click('Retry')}; {fill_in('from_step', '3')}; {confirm()}")
     tab.wait_for("document.querySelectorAll('.steps li').length === 3")  # with the signal
-    _update(boss, _take(boss), "failed", steps=[{"kind": "cleanup", "name": "shred"}])
-    _see(tab, "registers compensation", "Compensation task")
+    update(boss, take(boss), "failed", steps=[{"kind": "cleanup", "name": "shred"}])
+    see(tab, "registers compensation", "Compensation task")
     tab.run(click("…", ".facts"))
-    _see(tab, "Compensates")
+    see(tab, "Compensates")
 
-    cleanup = _take(boss)
+    cleanup = take(boss)
     checked_command(
         boss,
         f"MSG.ACK.{BOX}",
@@ -338,15 +290,15 @@ def test_person_reads_steps_signals_and_retries_from_a_step(
     tab.wait_for(click("dead", ".facts"))
     tab.wait_for(click("Return all"))
     tab.run(confirm())
-    assert _take(boss)["task"] == cleanup["task"]
+    assert take(boss)["task"] == cleanup["task"]
 
 
 def test_dead_letter_resumes_its_task_or_stays(tab: Browser, boss: RawClient) -> None:
-    gone, task = _submit(boss), _submit(boss)
+    gone, task = submit(boss), submit(boss)
     for _ in range(2):
         # the first one goes, and its letter stays
         checked_command(boss, f"MAILBOX.PURGE.{BOX}", {"what": "tasks"})
-        _update(boss, run := _take(boss), "working", steps=[{"kind": "step", "name": "charge"}])
+        update(boss, run := take(boss), "working", steps=[{"kind": "step", "name": "charge"}])
         checked_command(
             boss,
             f"MSG.ACK.{BOX}",
@@ -359,31 +311,31 @@ def test_dead_letter_resumes_its_task_or_stays(tab: Browser, boss: RawClient) ->
     tab.wait_for(
         "document.querySelector('dialog').innerText.includes('1 not returned: the task cannot be resumed')"
     )
-    resumed = _take(boss)
+    resumed = take(boss)
     assert resumed["task"] == task
-    _update(boss, resumed, "completed")
+    update(boss, resumed, "completed")
     tab.run(f"{fill_in('allow_new', 'yes')}; {confirm()}")
-    assert _take(boss)["task"] not in (gone, task)
+    assert take(boss)["task"] not in (gone, task)
 
 
 def test_page_draws_the_latest_of_many_steps(tab: Browser, boss: RawClient) -> None:
-    task, message = _submit(boss), _take(boss)
+    task, message = submit(boss), take(boss)
     for first in range(0, 10_000, 100):
         steps = [
             {"kind": "step", "name": f"page {each}", "value": f"text {each}"}
             for each in range(first, first + 100)
         ]
-        _update(boss, message, "working", steps=steps)
+        update(boss, message, "working", steps=steps)
     tab.run(f"location.hash = '#/task/{BOX}/{task}'")
-    _see(tab, "the latest 100 of 10,000")
+    see(tab, "the latest 100 of 10,000")
     tab.run(click("Show earlier steps"))
-    _see(tab, "the latest 200 of 10,000")
+    see(tab, "the latest 200 of 10,000")
     assert _step_lines(tab)[0] == "step page 9800 took 0 ms text 9800"
-    _update(boss, message, "completed", steps=[{"kind": "step", "name": "last"}])
-    _see(tab, "of 10,001", "last")
+    update(boss, message, "completed", steps=[{"kind": "step", "name": "last"}])
+    see(tab, "of 10,001", "last")
 
 
-def test_overview_names_agents_that_block_each_other(chromium: Browser, tmp_path: Path) -> None:  # noqa: F811
+def test_overview_names_agents_that_block_each_other(chromium: Browser, tmp_path: Path) -> None:
     pairs = ((BOX, "stamps"), ("stamps", BOX))
     with (
         MemoryServer(storage="lmdb", data_dir=str(tmp_path), monitor_port=0) as server,
@@ -394,57 +346,55 @@ def test_overview_names_agents_that_block_each_other(chromium: Browser, tmp_path
             checked_command(client, "MAILBOX.CREATE", {"name": address})
             checked_command(client, f"MSG.SEND.{address}", b"x", mq9_task="new")
         for address, other in pairs:
-            message = _take(client, address)
+            message = take(client, address)
             child = {
                 "fence": message["fence"],
                 "key": "k",
                 "sends": [{"to": other, "payload": "x"}],
             }
             checked_command(client, f"TASK.SUBMIT.{address}.{message['task']}", child)
-            _update(client, message, "working", address, ack_wait_ms=600_000)
+            update(client, message, "working", address, ack_wait_ms=600_000)
         server.advance(10)
         chromium.open(f"http://127.0.0.1:{server.server.monitor_port}/console/")
-        _see(chromium, " and mailbox ", " block each other", "Start more workers")
+        see(chromium, " and mailbox ", " block each other", "Start more workers")
         chromium.open("about:blank")
 
 
 def test_paused_call_is_decided(tab: Browser, boss: RawClient) -> None:
-    task = _submit(boss)
+    task = submit(boss)
     pause = {"reason": "amount differs", "expected": "charge", "actual": "shop.py:17", "call": "c"}
-    _update(boss, _take(boss), "", pause=pause)
+    update(boss, take(boss), "", pause=pause)
     tab.run(f"location.hash = '#/tasks/{BOX}/open/waiting%3Dpaused'")
-    _see(tab, "amount differs", "shop.py:17", "Accept the recorded outcome for all")
+    see(tab, "amount differs", "shop.py:17", "Accept the recorded outcome for all")
     tab.run(f"location.hash = '#/task/{BOX}/{task}'")
-    _see(tab, "Why it is paused")
+    see(tab, "Why it is paused")
     tab.run(f"{click('Run the call as a new one')}; {confirm()}")
-    _update(boss, _take(boss), "completed", steps=[{"kind": "warning", "name": "w"}])
-    _see(tab, "operator's decision", "runs as a new one", "Replay warnings")
-    _submit(boss)
+    update(boss, take(boss), "completed", steps=[{"kind": "warning", "name": "w"}])
+    see(tab, "operator's decision", "runs as a new one", "Replay warnings")
+    submit(boss)
     tab.run(f"location.hash = '#/tasks/{BOX}/all/warnings%3Don'")
-    _see(tab, "1 task")
+    see(tab, "1 task")
 
 
 def test_paused_task_shows_both_calls_and_resumes(
     tab: Browser, boss: RawClient, server: ServerProcess
 ) -> None:
-    task = _submit(boss)
-    _update(
+    task = submit(boss)
+    update(
         boss,
-        _take(boss),
+        take(boss),
         "",
         pause={"reason": "another call", "expected": "step 'charge'", "actual": MARKUP},
     )
-    _see(tab, "Roll the workers back")
+    see(tab, "Roll the workers back")
     with urlopen(f"{server.monitor_url}/metrics", timeout=30) as metrics:  # noqa: S310  # the server of this test
         assert b"\nmq9_tasks_paused 1.0" in metrics.read()
     tab.run(f"location.hash = '#/task/{BOX}/{task}'")
-    _see(tab, "Why it is paused", "step 'charge'", MARKUP)
+    see(tab, "Why it is paused", "step 'charge'", MARKUP)
     tab.run(f"{click('Resume')}; {confirm()}")
-    _update(
-        boss, _take(boss), "input-required", event="Pay?", question_key="k", wait={"until_ms": 1}
-    )
-    message = _take(boss)
-    _see(tab, "Resumed")
+    update(boss, take(boss), "input-required", event="Pay?", question_key="k", wait={"until_ms": 1})
+    message = take(boss)
+    see(tab, "Resumed")
     tab.wait_for(click("No"))
-    _update(boss, message, "input-required", event="Pay?", question_key="k")
-    assert _take(boss)["payload"] == "false"
+    update(boss, message, "input-required", event="Pay?", question_key="k")
+    assert take(boss)["payload"] == "false"

@@ -113,6 +113,7 @@ def cluster(tmp_path: Path) -> Iterator[ClusterServer]:
 def _read_the_lists(person: Person) -> None:
     for page, texts in {
         "tasks": ["Invoice Review", MARKUP],
+        "inbox": ["Invoice Review asks", MARKUP],
         "mailboxes": ["Invoice Review", "Fraud Check (dead letters)"],
         "agents": ["Fraud Check", MARKUP],
         "workers": ["Invoice Review", "2.4.0", "idle", " ago"],

@@ -79,11 +79,26 @@ class Browser:
         (tab,) = (
             each for each in self.call("Target.getTargets")["targetInfos"] if each["type"] == "page"
         )
-        self._session = self.call("Target.attachToTarget", targetId=tab["targetId"], flatten=True)[
-            "sessionId"
-        ]
+        self._attach(tab["targetId"])
+
+    def _attach(self, target: str) -> None:
+        attached = self.call("Target.attachToTarget", targetId=target, flatten=True)
+        self._session = attached["sessionId"]
         for domain in ("Page", "Runtime", "Log"):
             self.call(f"{domain}.enable")
+
+    @contextmanager
+    def other_tab(self, url: str) -> Iterator[None]:
+        """Within this block, the methods apply to a new tab with this page."""
+        first, self._session = self._session, ""
+        target = self.call("Target.createTarget", url=url)["targetId"]
+        self._attach(target)
+        try:
+            yield
+        finally:
+            self._session = ""
+            self.call("Target.closeTarget", targetId=target)
+            self._session = first
 
     def call(self, method: str, **parameters: Any) -> dict[str, Any]:
         """Run a command of the DevTools protocol."""

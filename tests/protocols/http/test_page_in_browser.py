@@ -84,12 +84,14 @@ async def test_page_continues_after_its_broker_has_crashed(tmp_path: Path) -> No
                 # nginx has had no broker
                 tab.wait_for("performance.getEntriesByType('resource').length > 2")
             with nginx(tmp_path, [leader_port, http.port, leader_port], api_port, page_port):
-                question = {"fence": message["fence"], "state": "input-required", "event": "Which?"}
+                event = {"drink": "a\u202eb", "account": 2**60 + 1}
+                question = {"fence": message["fence"], "state": "input-required", "event": event}
                 while (
                     http.post(f"{task}/update", question, {"Idempotency-Key": "ask"}).status == 503
                 ):
                     pass
-                tab.wait_for("questions.querySelector('p').textContent === 'Which?'")
+                shown = json.dumps(event | {"drink": "a[U+202E]b"}, indent=2)
+                tab.wait_for(f"questions.querySelector('p').textContent === {json.dumps(shown)}")
                 tab.run("document.forms[0][0].value = 'tea'; document.forms[0].requestSubmit()")
                 (message,) = http.fetch("jobs", max_wait_ms=20_000)
                 answer = json.loads(message["payload"])
