@@ -7,8 +7,10 @@ from typing import Any
 
 import msgspec
 
+from mq9.client.tasks.task import Task
 from mq9.client.tasks.task_records import Question
 from mq9.common.files import exact_json
+from mq9.errors import Forbidden, Mq9Error
 from mq9.protocol.consent import consent_in
 
 
@@ -33,6 +35,20 @@ def answer_in(text: str, question: Question | None) -> Any:
     with suppress(ValueError, RecursionError):
         return exact_json.decode(text)
     return text
+
+
+async def send_answer(task: Task, answer: Any, question: Question | None) -> bool:
+    """Call `task.answer`. If the broker forbids it, the error says what that means."""
+    try:
+        return await task.answer(answer, question=question)
+    except Forbidden as failure:
+        failure.text = refused_text(failure)
+        raise
+
+
+def refused_text(failure: Mq9Error) -> str:
+    """Tell a caller that the broker has not let it answer."""
+    return f"the broker has refused this answer, and the question stays open: {failure.text}"
 
 
 def _container_type(schema: dict[str, Any]) -> str:

@@ -33,7 +33,7 @@ from mq9.client.tasks.task import Task, TaskStatus
 from mq9.client.tasks.task_records import Question
 from mq9.common.config.limits import QUESTION_FORM_BYTES_MAX, TASK_EVENTS_MAX, TASK_KEEP_S_DEFAULT
 from mq9.errors import NotFound, RequestError, TaskEnded
-from mq9.integrations.answers import answer_in
+from mq9.integrations.answers import answer_in, send_answer
 from mq9.integrations.tools import (
     QUESTION_CHARS_MAX,
     SUMMARY_CHARS_MAX,
@@ -229,12 +229,19 @@ def _elicitation(question: Question) -> dict[str, Any]:
     field: dict[str, Any] = {"type": question.type or "string"}
     if question.choices:
         field = {"type": "string", "enum": [shown(each) for each in question.choices]}
-    elif question.schema and question.type not in _FORM_TYPES:
+    elif question.schema:
         described = shown(question.schema, QUESTION_FORM_BYTES_MAX)
-        field = {"type": "string", "description": f"A value with the JSON Schema {described}"}
+        field = {
+            "type": question.type if question.type in _FORM_TYPES else "string",
+            "description": f"A value with the JSON Schema {described}",
+        }
     elif field["type"] not in _FORM_TYPES:
         field = {"type": "string", "description": f"JSON of the type {question.type}"}
     message = f"{question.agent or 'The agent'} asks: {shown(question.value, QUESTION_CHARS_MAX)}"
+    if question.refusal:
+        message += f"\nThe last answer was refused: {shown(question.refusal)}"
+    if question.approvers:
+        message += f"\nOnly these may answer: {shown(', '.join(question.approvers))}"
     schema = {"type": "object", "properties": {_FIELD: field}, "required": [_FIELD]}
     return {
         "method": "elicitation/create",
@@ -259,9 +266,9 @@ async def _answer(task: Task, question: Question, response: Any) -> None:
             raise MCPError(
                 types.INVALID_PARAMS, f"the response for {question.id} needs the field `{_FIELD}`"
             )
-        await task.answer(_value_of((form.content or {})[_FIELD], question), question=question)
+        await send_answer(task, _value_of((form.content or {})[_FIELD], question), question)
     elif question.type == "boolean":
-        await task.answer(False, question=question)
+        await send_answer(task, False, question)
     else:
         with suppress(TaskEnded):
             await task.cancel("the user has not answered a question")

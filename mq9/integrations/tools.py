@@ -35,7 +35,7 @@ from mq9.client.tasks.task import ASKING, ENDED, Task, TaskEvent
 from mq9.client.tasks.task_records import Question
 from mq9.common.config.limits import QUESTION_FORM_BYTES_MAX, TASK_EVENT_BYTES_MAX
 from mq9.errors import Forbidden, Mq9Error, NotFound, RequestError, UnavailableError
-from mq9.integrations.answers import answer_in
+from mq9.integrations.answers import answer_in, send_answer
 from mq9.integrations.inbox import Inbox, UnreadCount
 from mq9.protocol.address import public_address
 from mq9.protocol.reason import short_reason
@@ -368,6 +368,9 @@ class AgentTools:
         `route` has options for a description; `dry_run` only shows the choice.
         """
         if route is not None and route.dry_run:
+            if await self._exists(to.strip()):
+                routing_text = f"to {shown(to.strip())}, which exists, so nothing is routed"
+                return {"routing": routing_text, "candidates": []}
             routing = await self._client.agent_route(_capability(to, route))
             return {
                 "routing": shown(str(routing)),
@@ -378,7 +381,7 @@ class AgentTools:
         task = self._client.task(to)
         # other subtasks may have asked meanwhile
         question = self._shown.get(task.id) or await _open_question(task)
-        if not await task.answer(answer_in(text, question), question=question):
+        if not await send_answer(task, answer_in(text, question), question):
             raise ToolFailed(
                 "the task does not wait for an answer to this question; check_task returns its state"
             )
@@ -464,12 +467,22 @@ class AgentTools:
     async def _target(self, to: str, route: Route | None = None) -> str:
         """Return the recipient that `to` means: an address, an agent's name, or a `Capability`."""
         to = to.strip()
-        if route is not None and route != Route():
-            return _capability(to, route)
-        if " " not in to:
+        route = route or Route()
+        # Some hosts make the model fill `route` in each call, so it does not prove a description.
+        may_be_description = " " in to or route != Route()
+        if not may_be_description or await self._exists(to):
             return to
-        await resolve(self._client, to)
-        return to if to in self._client.own_mailboxes else Capability(to)
+        return _capability(to, route)
+
+    async def _exists(self, to: str) -> bool:
+        """Return whether `to` is the address of a mailbox or the name of an agent."""
+        client = self._client
+        if " " not in to and "~" in to:  # No description has the token of a private address.
+            return True
+        await resolve(client, to)
+        # An older broker, which knows no names, calls every text an address.
+        is_address = " " not in to and to in client.names.addresses
+        return is_address or to in client.own_mailboxes
 
     async def _follow(self, task: Task, wait_s: float, answered: str = "") -> dict[str, Any]:
         """Wait for a task, and return its state for the model.
@@ -604,6 +617,10 @@ def _asked(question: Question, state: str) -> dict[str, str]:
         )
     if question.schema:
         fields["schema"] = shown(question.schema, QUESTION_FORM_BYTES_MAX)
+    if question.refusal:
+        fields["last_answer_refused"] = shown(question.refusal)
+    if question.approvers:
+        fields["only_these_may_answer"] = shown(", ".join(question.approvers))
     return fields
 
 

@@ -7,7 +7,8 @@ import json
 import pytest
 
 import mq9
-from mq9.integrations.tools import AgentTools
+from mq9.integrations.tools import AgentTools, Route
+from mq9.protocol.address import public_address
 from tests.support.server import ServerProcess
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
@@ -25,3 +26,24 @@ async def test_reply_names_the_agent_that_a_description_reached(server: ServerPr
         assert await lead.call("send_message", message | {"to": "frontend"}) == '{"sent": 2}'
         route = {"tags": "web", "dry_run": True}
         assert "to frontend" in await lead.call("ask_agent", {**message, "route": route})
+
+
+@pytest.mark.server(embedding="none")
+async def test_existing_address_is_never_routed(server: ServerProcess) -> None:
+    zeros = {"tags": [], "min_confidence": 0, "wait_for_offline": False, "dry_run": False}
+    async with (
+        mq9.connect(server.url, timeout_s=60) as owner,
+        mq9.connect(server.url, timeout_s=60) as client,
+        AgentTools(client, "lead") as lead,
+        owner.agent("deploy", "Can deploy to staging, at night, or from a queue"),
+    ):
+        addresses = {"deploy.queue": await owner.mailbox_create("deploy.queue")}
+        for name in ("deploy.staging", "Deploy at night"):
+            async with owner.agent(name, "Is offline") as stopped:
+                addresses[name] = stopped.address
+        for to, address in (addresses | {"staging": "deploy"}).items():
+            call = {"to": to, "text": "Begin", "wait_s": 0}
+            dry = await lead.ask_agent(**call, route=Route(min_confidence=0, dry_run=True))
+            assert ("nothing is routed" in dry["routing"]) == (to in addresses)
+            asked = json.loads(await lead.call("ask_agent", call | {"route": zeros}))
+            assert asked["task"].partition("/")[0] == public_address(address)

@@ -32,6 +32,14 @@ from mq9.errors import Forbidden, Mq9Error, NotFound, RequestError, error
 NO_TASK: Final = "0"
 
 
+class BrokerUser(AuthCredentials):
+    """The credentials of a request, with the name that the broker has for their user."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(["authenticated"])
+        self.name = name
+
+
 class Callers(AuthenticationBackend):
     """Checks the callers of one agent."""
 
@@ -45,8 +53,8 @@ class Callers(AuthenticationBackend):
         """
         self._make_client = make_client
         self._mail_address = mail_address
-        # by the hash of the credentials: until when, and who it is
-        self._remembered: dict[bytes, tuple[float, str]] = {}
+        # by the hash of the credentials: until when, and the two names of `_identify`
+        self._remembered: dict[bytes, tuple[float, str, str]] = {}
 
     async def authenticate(self, conn: HTTPConnection) -> tuple[AuthCredentials, SimpleUser] | None:
         """The user of a request; None if the broker needs no credentials.
@@ -55,10 +63,10 @@ class Callers(AuthenticationBackend):
         """
         header = conn.headers.get("authorization", "")
         key = hashlib.sha256(header.encode()).digest()
-        until_s, name = self._remembered.get(key, (0.0, ""))
+        until_s, name, user = self._remembered.get(key, (0.0, "", ""))
         if until_s < time.monotonic():
             try:
-                name = await self._identify(header)
+                name, user = await self._identify(header)
             except Forbidden as failure:
                 raise AuthenticationError(failure.text) from failure
             except Mq9Error as failure:
@@ -68,25 +76,27 @@ class Callers(AuthenticationBackend):
             self._remembered.pop(key, None)
             if len(self._remembered) >= A2A_CALLERS_MAX:
                 del self._remembered[next(iter(self._remembered))]
-            self._remembered[key] = time.monotonic() + A2A_CALLER_S, name
-        return (AuthCredentials(["authenticated"]), SimpleUser(name)) if name else None
+            self._remembered[key] = time.monotonic() + A2A_CALLER_S, name, user
+        return (BrokerUser(user), SimpleUser(name)) if name else None
 
-    async def _identify(self, header: str) -> str:
-        """The name of the caller, or "" if the broker needs no credentials.
+    async def _identify(self, header: str) -> tuple[str, str]:
+        """Return the name that owns the caller's tasks, and the broker's name for its user.
 
-        Raises Forbidden if the caller may not send.
+        Both are empty if the broker needs no credentials. Raises Forbidden if the caller may not
+        send.
         """
         # An attempt without credentials would also show this, but the broker delays its error for
         # seconds.
         async with self._make_client(None) as client:
             if not client.needs_credentials:
-                return ""
+                return "", ""
             name, credentials = _parse(header)
             full_address = await self._full_address(client)
         async with self._make_client(credentials) as client:
             if not await self._may_send(client, full_address):
                 raise error("FORBIDDEN", reason="this user may not send to the agent")
-        return name
+            user = (await client.command("ACCESS.CHECK", fields={}))["user"] if full_address else ""
+        return name, user
 
     async def _full_address(self, gateway: Client) -> str:
         """The address of the agent with the prefix of its tenant.

@@ -73,7 +73,7 @@ from mq9.common.config.limits import A2A_BODY_TIMEOUT_S, PAYLOAD_BYTES_MAX
 from mq9.common.config.settings import is_own_host, url_host
 from mq9.common.files.json_depth import shallow
 from mq9.common.files.text_files import utf8
-from mq9.integrations.a2a.callers import Callers
+from mq9.integrations.a2a.callers import BrokerUser, Callers
 from mq9.integrations.a2a.cards import find_agent
 from mq9.integrations.a2a.push_configs import PushConfigs
 from mq9.integrations.a2a.remote_agent import OnSent, RemoteAgent, a2a_errors
@@ -302,7 +302,10 @@ class AgentHandler(RequestHandler):
         self, params: SendMessageRequest, context: ServerCallContext
     ) -> Task | Message:
         return await self._agent.send(
-            params, context.user.user_name, self._take_config(params, context)
+            params,
+            context.user.user_name,
+            self._take_config(params, context),
+            on_behalf_of=_user_of(context),
         )
 
     @validate_request_params
@@ -310,7 +313,10 @@ class AgentHandler(RequestHandler):
         self, params: SendMessageRequest, context: ServerCallContext
     ) -> AsyncGenerator[Event, None]:
         async for event in self._agent.stream(
-            params, context.user.user_name, self._take_config(params, context)
+            params,
+            context.user.user_name,
+            self._take_config(params, context),
+            on_behalf_of=_user_of(context),
         ):
             yield event
 
@@ -436,3 +442,9 @@ class AgentHandler(RequestHandler):
         configs = await self._configs_for(params.task_id, context)
         with a2a_errors():
             await configs.delete(params.task_id, params.id)
+
+
+def _user_of(context: ServerCallContext) -> str:
+    """Return the broker's name for the authenticated caller, or "" if it is anonymous."""
+    credentials = context.state.get("auth")
+    return credentials.name if isinstance(credentials, BrokerUser) else ""

@@ -52,6 +52,7 @@ SHORTENED: Final = {"shortened": True}
 SESSIONS: Final = "a2a."
 _SENDER: Final = "a2a-message"
 _SENDER_CHARS_MAX: Final = 8 * 1024  # half of the headers that a message can have
+_QUESTION_FIELDS: Final = ("agent", "choices", "type", "schema", "approvers", "refusal")
 UNPROCESSED: Final = (TaskState.TASK_STATE_SUBMITTED, TaskState.TASK_STATE_WORKING)
 
 
@@ -186,10 +187,9 @@ def read_task(task_id: str, fields: dict[str, Any]) -> Task:
             set_status(task, _status(task, state, fields["updated_ms"], fields.get("reason")))
     if (question := subtask_question(fields)) is not None:
         set_status(task, _question_status(task, question, fields["updated_ms"]))
-    elif (question := open_question(fields)) is not None and "schema" in question:
-        if not task.status.HasField("message"):
-            set_status(task, _question_status(task, question, fields["updated_ms"]))
-        _add_schema(task.status, question)
+    elif (question := open_question(fields)) is not None and not isinstance(found, Task):
+        # An A2A agent has its question in its own status.
+        task.status.CopyFrom(_question_status(task, question, fields["updated_ms"]))
     return task
 
 
@@ -235,26 +235,26 @@ def question_event(task_id: str, fields: dict[str, Any]) -> Event:
 
 def _question_status(task: Task, question: dict[str, Any], time_ms: int) -> TaskStatus:
     value = question.get("question")
+    asker = "a subtask" if question["node"] else "the agent"
     status = _status(
         task,
         state_value(question["state"]),
         time_ms,
-        "a subtask waits for an answer" if value is None else value,
+        f"{asker} waits for an answer" if value is None else value,
     )
     status.message.message_id = f"{task.id}-{question['id']}"
-    status.message.metadata.update(
-        {
-            name: question[name]
-            for name in ("agent", "choices", "type", "schema")
-            if name in question
-        }
-    )
+    _add_rules(status, question)
     return status
 
 
-def _add_schema(status: TaskStatus, question: dict[str, Any]) -> None:
-    if "schema" in question and status.HasField("message"):
-        status.message.metadata.update({"schema": question["schema"]})
+def _add_rules(status: TaskStatus, question: dict[str, Any]) -> None:
+    """Add what a question accepts, and why it has refused the previous answer."""
+    rules = {name: question[name] for name in _QUESTION_FIELDS if name in question}
+    if not (rules and status.HasField("message")):
+        return
+    status.message.metadata.update(rules)
+    if refusal := rules.get("refusal"):  # Many clients show only the parts.
+        status.message.parts.append(new_text_part(f"The last answer was refused: {refusal}"))
 
 
 def read_events(task_id: str, each: dict[str, Any], fields: dict[str, Any]) -> list[Event]:
@@ -267,7 +267,7 @@ def read_events(task_id: str, each: dict[str, Any], fields: dict[str, Any]) -> l
         return []
     task = Task(id=task_id, context_id=context_of(fields))
     status = _status(task, state, each["time_ms"], each.get("reason") if value is None else value)
-    _add_schema(status, each.get("ask", {}))
+    _add_rules(status, each.get("ask", {}))
     events: list[Event] = [
         TaskStatusUpdateEvent(task_id=task_id, context_id=task.context_id, status=status)
     ]

@@ -63,7 +63,7 @@ from mq9.integrations.a2a.records import (
     set_status,
 )
 from mq9.integrations.a2a.task_log import WAIT_S, Position, follow, list_tasks
-from mq9.integrations.answers import answer_in
+from mq9.integrations.answers import answer_in, refused_text
 from mq9.protocol.options import is_task_id
 
 log = logging.getLogger("mq9.client")
@@ -121,12 +121,20 @@ class RemoteAgent:
         self._is_plain = is_plain
 
     async def send(
-        self, request: SendMessageRequest, caller: str | None, on_sent: OnSent | None = None
+        self,
+        request: SendMessageRequest,
+        caller: str | None,
+        on_sent: OnSent | None = None,
+        *,
+        on_behalf_of: str = "",
     ) -> Task | Message:
-        """Send a message. Returns when the agent has ended the task, or waits for the caller."""
+        """Send a message. Returns when the agent has ended the task, or waits for the caller.
+
+        If the message is an answer, a broker that can do so stores `on_behalf_of` with it.
+        """
         validate_history_length(request.configuration)
         with a2a_errors():
-            sent = await self._send(request, caller)
+            sent = await self._send(request, caller, on_behalf_of)
             await sent.report(on_sent)
             if not (request.configuration.return_immediately or sent.is_processed):
                 await self._wait(sent)
@@ -149,12 +157,17 @@ class RemoteAgent:
             return
 
     async def stream(
-        self, request: SendMessageRequest, caller: str | None, on_sent: OnSent | None = None
+        self,
+        request: SendMessageRequest,
+        caller: str | None,
+        on_sent: OnSent | None = None,
+        *,
+        on_behalf_of: str = "",
     ) -> AsyncGenerator[Event, None]:
-        """Send a message. Yields the task and its events, or one message."""
+        """Send a message as `send` does. Yields the task and its events, or one message."""
         validate_history_length(request.configuration)
         with a2a_errors():
-            sent = await self._send(request, caller)
+            sent = await self._send(request, caller, on_behalf_of)
             await sent.report(on_sent)
             if sent.is_processed:
                 yield apply_history_length(sent.task, request.configuration)
@@ -289,11 +302,13 @@ class RemoteAgent:
                 break
         return reply
 
-    async def _send(self, request: SendMessageRequest, caller: str | None) -> _Sent:
+    async def _send(
+        self, request: SendMessageRequest, caller: str | None, on_behalf_of: str
+    ) -> _Sent:
         """Store the message in the mailbox of the agent."""
         message = request.message
         if message.task_id:
-            return await self._continue(request, caller)
+            return await self._continue(request, caller, on_behalf_of)
         message.context_id = message.context_id or str(uuid.uuid4())
         options: SendOptions = {}
         if caller is not None:
@@ -322,7 +337,9 @@ class RemoteAgent:
         task.status.timestamp.GetCurrentTime()
         return _Sent(task, reply["generation"], reply["generation"])
 
-    async def _continue(self, request: SendMessageRequest, caller: str | None) -> _Sent:
+    async def _continue(
+        self, request: SendMessageRequest, caller: str | None, on_behalf_of: str
+    ) -> _Sent:
         """Send one more message to a task."""
         message = request.message
         known = await self._get(message.task_id, caller)
@@ -331,23 +348,33 @@ class RemoteAgent:
             raise InvalidParamsError("the task belongs to another context")
         message.context_id = task.context_id
         question, generation = open_question(known), known["generation"]
+        if not (question and on_behalf_of and await self._stores_claims(message.task_id)):
+            on_behalf_of = ""
         try:
             if question is not None and question["node"]:
-                await self._answer_subtask(message, question, caller)
+                await self._answer_subtask(message, question, caller, on_behalf_of)
                 set_status(task, TaskStatus(state=TaskState.TASK_STATE_WORKING))
                 task.status.timestamp.GetCurrentTime()
                 return _Sent(task, generation, generation)
-            reply = await self._post(request, {}, message.task_id, question)
+            reply = await self._post(request, {}, message.task_id, question, on_behalf_of)
         except TaskEnded:
             raise UnsupportedOperationError("the task has ended") from None
         except RequestError as failure:
+            if question is not None and failure.code == "FORBIDDEN":
+                raise InvalidParamsError(refused_text(failure)) from None
             if question is None or failure.code not in ("INVALID_REQUEST", "TASK_CHANGED"):
                 raise
             raise InvalidParamsError(failure.text) from None
         return _Sent(task, generation, reply["generation"])
 
+    async def _stores_claims(self, task_id: str) -> bool:
+        """Return whether all brokers can store for whom the gateway answers."""
+        fields = {"limit": 0, "answers": True}
+        reply = await self._client.command("TASK.GET", self._mail_address, task_id, fields=fields)
+        return "answers" in reply
+
     async def _answer_subtask(
-        self, message: Message, question: dict[str, Any], caller: str | None
+        self, message: Message, question: dict[str, Any], caller: str | None, on_behalf_of: str
     ) -> None:
         """Answer the question of a subtask, and wait a while until the task no longer shows it.
 
@@ -363,6 +390,8 @@ class RemoteAgent:
             "answer": msgspec.Raw(encode_json(answer, "answer")),
             "id": None if msg_id else question["id"],
         }
+        if on_behalf_of:
+            fields["on_behalf_of"] = on_behalf_of
         task_id = message.task_id
         await self._client.command(
             "TASK.ANSWER",
@@ -385,8 +414,11 @@ class RemoteAgent:
         options: SendOptions,
         task: str,
         question: dict[str, Any] | None = None,
+        on_behalf_of: str = "",
     ) -> dict[str, Any]:
         headers = {"mq9-task": task}
+        if on_behalf_of:
+            headers["mq9-on-behalf-of"] = on_behalf_of
         if self._is_plain:
             value = _plain_value(request.message, question)
             return await self._client.post(
