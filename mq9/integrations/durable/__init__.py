@@ -3,6 +3,7 @@
 It imports no framework. docs/design/frameworks.md has the reasons.
 
 agent_run.py       model and tool calls as steps, approvals as questions, other agents as subtasks
+approvers.py       who may answer the question about a tool
 budget.py          the limits for model calls, and their headers
 meter.py           counts model calls, and ends a task that has used its budget
 conversation.py    reads the earlier turns from the session, and appends the own one

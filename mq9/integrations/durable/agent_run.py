@@ -24,18 +24,30 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from mq9 import Capability, NotFound, RetryLater, RunningTask, TaskFailed, Usage, current_task
+from mq9 import (
+    Answered,
+    Capability,
+    NotFound,
+    RetryLater,
+    RunningTask,
+    TaskFailed,
+    Usage,
+    current_task,
+)
 from mq9.adapters import (
     KeyedSteps,
     WaitInsideStep,
     chain_of,
+    consent_in,
     encode_json,
+    parsed,
     public_address,
     recipient_name,
     selection_of,
 )
 from mq9.errors import Mq9Error, error
 from mq9.integrations.agent_output import AgentOutput
+from mq9.integrations.durable.approvers import Approvers, ApproversOption
 from mq9.integrations.durable.budget import Budget
 from mq9.integrations.durable.checkpointed import Earlier
 from mq9.integrations.durable.context_log import ContextLog
@@ -55,6 +67,7 @@ _NAME_CHARS_MAX: Final = 60  # of a tool in the name of a row
 
 _current: Final[ContextVar[AgentRun | None]] = ContextVar("agent_run", default=None)
 _scope: Final[ContextVar[str]] = ContextVar("scope", default="")
+_approval: Final[ContextVar[Answered | None]] = ContextVar("approval", default=None)
 # by the running model call; the last one counts
 _billed: Final[ContextVar[list[Usage]]] = ContextVar("billed")
 # by the id of the RunningTask, which each keeps alive
@@ -71,6 +84,7 @@ class AgentOptions(TypedDict, total=False):
     responses. `name` is that of the first step. `if_busy` is what a message does that arrives
     during a turn. With `conversation=False`, the agent ignores the session. `hold_text` keeps text
     from the live output until guardrails have passed; by default, if the adapter finds any.
+    Only `approvers` may answer the adapter's questions: one list, or one for each tool by name.
     """
 
     budget: Budget
@@ -80,6 +94,7 @@ class AgentOptions(TypedDict, total=False):
     if_busy: Literal["wait", "interrupt", "refuse"]
     conversation: bool
     hold_text: bool
+    approvers: ApproversOption | None
 
 
 class Recording(TypedDict, total=False):
@@ -141,6 +156,16 @@ class ToolCall(NamedTuple):
         return {verb: self.name, **fitted({"arguments": arguments}, self.name)}
 
 
+def is_no(answer: Any) -> bool:
+    """Return whether an answer is a clear refusal."""
+    return consent_in(parsed(answer)) is False
+
+
+def dropped_text(tool: str) -> str:
+    """Say why a task pauses for a call of this tool."""
+    return f"the tool {tool} is gone, or rejects the arguments"
+
+
 def fits(question: Any) -> bool:
     """Return whether a question is small enough for an event."""
     return len(encode_json(question, "the question")) <= _QUESTION_BYTES_MAX
@@ -188,6 +213,7 @@ def check_options(options: AgentOptions) -> None:
             "INVALID_REQUEST",
             reason='`tools_with_steps` needs a list with the names of tools, such as ["ask_user"]',
         )
+    Approvers(options.get("approvers"))
     if options.get("if_busy", "wait") not in ("wait", "interrupt", "refuse"):
         raise error("INVALID_REQUEST", reason='`if_busy` must be "wait", "interrupt" or "refuse"')
 
@@ -216,6 +242,11 @@ def prompt_of(payload: Any) -> str:
 def current_run() -> AgentRun | None:
     """The run to which the caller belongs."""
     return _current.get()
+
+
+def current_approval() -> Answered | None:
+    """Return who has approved the running tool call, or None if the adapter has not asked."""
+    return _approval.get()
 
 
 @asynccontextmanager
@@ -282,6 +313,9 @@ class AgentRun:
         self.budget: Budget = options.get("budget", Budget()).within(task.message.headers)
         if outer is not None:
             self.budget = self.budget.lower(outer.budget)
+        self.approvers: Approvers = Approvers(
+            options.get("approvers"), outer.approvers if outer else None
+        )
         self._name = options.get("name", "agent")
         form = (
             f"{framework.name} {self._name}"
@@ -297,6 +331,7 @@ class AgentRun:
         self._tools_with_steps = frozenset([names] if isinstance(names, str) else names)
         # by scope: of the model calls that have not failed
         self._numbers: defaultdict[str, set[int]] = defaultdict(set)
+        self._response_positions: dict[str, int] = {}  # by scope: of its latest response
         self._decisions: dict[str, bool] = {}  # by the name of the question
         self._context: ContextLog | None = None
         self.origin: Any = None  # See `open_run`.
@@ -466,8 +501,7 @@ class AgentRun:
         """
         self.failures.check()
         scope = scope or _scope.get()
-        numbers = self._numbers[scope]
-        number = next(each for each in count(len(numbers)) if each not in numbers)
+        numbers, number = self._numbers[scope], self._next_number(scope)
         numbers.add(number)
         position = f"{scope} {number}"
         function = partial(
@@ -485,7 +519,19 @@ class AgentRun:
                 numbers.discard(number)
             raise
         self._meter.has_response = True
+        self._response_positions[scope] = self.steps.position
         return value
+
+    def response_position(self, scope: str, prompt: str) -> int:
+        """Return where the journal has the response that `call_model` would return, or else 0."""
+        position = f"{scope} {self._next_number(scope)}"
+        if not prompt:
+            return self.steps.outcome_position("model", position)
+        return self.steps.outcome_position("model", f"{scope} {prompt}", position)
+
+    def _next_number(self, scope: str) -> int:
+        numbers = self._numbers[scope]
+        return next(each for each in count(len(numbers)) if each not in numbers)
 
     async def _request(self, model: ModelName, request: Callable[[], Awaitable[ModelReply]]) -> Any:
         attributes = {"gen_ai.provider.name": model.provider, "gen_ai.request.model": model.name}
@@ -561,7 +607,7 @@ class AgentRun:
         with self._watched():
             if await self.was_refused(call):
                 raise Refused
-            with _setting(_scope, key):
+            with _setting(_approval, self._approval_of(call)), _setting(_scope, key):
                 if not is_step:
                     return await self._adding(function, items, key)
                 try:
@@ -576,6 +622,12 @@ class AgentRun:
                     )
                 except _Passing as passed:
                     raise passed.args[0] from None
+
+    def _approval_of(self, call: ToolCall) -> Answered | None:
+        # One approval without arguments covers all operations of an editor's call.
+        forms = (call, call._replace(arguments=""))
+        records = (self.task.last_answer(self._question_name("approve", each)) for each in forms)
+        return next(filter(None, records), None)
 
     async def _run_tool(
         self,
@@ -640,7 +692,10 @@ class AgentRun:
             described = call._replace(arguments=call.arguments or details)
             with self._watched():
                 self._decisions[name] = await self.task.ask(
-                    described.question("approve"), name=name, type=bool
+                    described.question("approve"),
+                    name=name,
+                    type=bool,
+                    approvers=self.approvers.of([call.name]),
                 )
         return self._decisions[name]
 
@@ -653,12 +708,33 @@ class AgentRun:
         """Return whether the caller refused this call, even if the present code would not ask."""
         return self.has_decision(call) and not await self.approve(call)
 
+    async def check_dropped(self, call: ToolCall, *, may_have_asked: bool = False) -> None:
+        """Pause the task if the framework drops a call for which an earlier run has asked.
+
+        That run could make the call, so the code has changed. With `may_have_asked`, each unused
+        question since the response counts, because the tool itself can have asked it.
+        """
+        scope = _scope.get()
+        has_continued = self.response_position(scope, "") > 0 or self.recorded_error.exists
+        if has_continued or not self.steps.can_store:
+            return
+        name = "" if may_have_asked else self._question_name("approve", call)
+        since = self._response_positions.get(scope, 0) if may_have_asked else 0
+        for question in await self.steps.unused_questions(name, after=since):
+            if not is_no(question.answer):
+                await self.steps.pause_as_undone(question, dropped_text(call.name))
+
     async def ask_for_result(self, call: ToolCall, **more: Any) -> Any:
         """Ask the caller for the result of a tool that runs elsewhere."""
         with self._watched():
             question = call.question("call") | more
             # A model reads this answer, so it stays plain JSON.
-            return await self.task.ask(question, name=self._question_name("call", call), type=Any)
+            return await self.task.ask(
+                question,
+                name=self._question_name("call", call),
+                type=Any,
+                approvers=self.approvers.of([call.name]),
+            )
 
     def _question_name(self, verb: str, call: ToolCall, scope: str = "") -> str:
         return f"{verb} {call.name[:_NAME_CHARS_MAX]} {self.key_of(call, scope)}"

@@ -9,7 +9,8 @@ from langgraph.types import Interrupt
 from pydantic_core import to_jsonable_python
 
 from mq9.adapters import AnswerRules, AnswerUse, AskOptions, parsed, required_consent
-from mq9.integrations.durable.agent_run import fits, fitted
+from mq9.integrations.durable.agent_run import fits, fitted, is_no
+from mq9.integrations.schemas import check_keys, takes_text
 from mq9.integrations.tools import shown
 
 _DESCRIPTION_CHARS_MAX: Final = 1000
@@ -18,7 +19,7 @@ _JSON_TYPES: Final = ("boolean", "integer", "number", "string", "object", "array
 
 def answer_rules(interrupt: Interrupt) -> AskOptions:
     """What the broker can check of `response_schema`."""
-    schema = {} if _is_review_of_one_call(interrupt) else _schema_of(interrupt)
+    schema = {} if _is_review_of_one_call(interrupt) else schema_of(interrupt)
     if "enum" in schema:
         return {"choices": schema["enum"]}
     return {"type": schema["type"]} if schema.get("type") in _JSON_TYPES else {}
@@ -34,9 +35,14 @@ def resume_value(interrupt: Interrupt, answer: Any, use: AnswerUse, tools: Colle
         return (
             decision if isinstance(decision, dict) and "type" in decision else _decision_for(answer)
         )
+    schema = schema_of(interrupt)
     if rules := answer_rules(interrupt):
         answer = AnswerRules(rules, is_sealed=False).accepted(answer)
+        check_keys(answer, schema, schema)
         return use.fit(answer) if use.is_object else answer
+    if not takes_text(schema):
+        answer = parsed(answer)
+    check_keys(answer, schema, schema)
     match interrupt.value:
         case {"action_requests": list(actions), "review_configs": list(configs)} if not (
             use.is_condition or use.words
@@ -69,7 +75,28 @@ def question_of(interrupt: Interrupt) -> Any:
     return fitted(question, "the approval")
 
 
-def _schema_of(interrupt: Interrupt) -> dict[str, Any]:
+def tools_in(question: Any) -> list[str]:
+    """Return the tools that a standard approval names."""
+    match question:
+        case {"action_requests": list(calls)}:
+            return [str(each.get("name")) for each in calls if isinstance(each, dict)]
+        case {"approve": str(name), "arguments": _} | {"type": "tool_approval", "name": str(name)}:
+            return [name]
+    return []
+
+
+def may_approve(answer: Any) -> bool:
+    """Return False for a no, and for decisions that let no call run as the model has written it."""
+    match parsed(answer):
+        case {"decisions": list(decisions)}:
+            return any(map(may_approve, decisions))
+        case {"type": "reject" | "respond" | "edit"}:
+            return False
+    return not is_no(answer)
+
+
+def schema_of(interrupt: Interrupt) -> dict[str, Any]:
+    """Return the `response_schema` as a JSON Schema, which is empty if there is none."""
     return getattr(interrupt, "response_schema", None) or {}
 
 
@@ -79,7 +106,7 @@ def _schema_of(interrupt: Interrupt) -> dict[str, Any]:
 def _is_review_of_one_call(interrupt: Interrupt) -> bool:
     match interrupt.value:
         case {"type": "tool_approval", "tool_call_id": _, "name": _, "args": _, "description": _}:
-            return bool(_schema_of(interrupt))
+            return bool(schema_of(interrupt))
     return False
 
 

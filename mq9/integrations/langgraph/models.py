@@ -15,10 +15,10 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections import Counter
 from collections.abc import Coroutine, Sequence
 from concurrent.futures import Future
 from contextvars import copy_context
+from copy import deepcopy
 from functools import cache, wraps
 from typing import Any, Final, TypeVar
 from uuid import UUID
@@ -36,11 +36,11 @@ from langchain_core.messages import (
 from langchain_core.outputs import ChatGeneration, ChatResult, Generation, LLMResult
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.constants import TAG_NOSTREAM
-from langgraph.errors import GraphBubbleUp
+from langgraph.errors import GraphBubbleUp, GraphInterrupt
 from pydantic_core import to_jsonable_python
 
 from mq9 import RetryLater, Usage
-from mq9.adapters import FAILED_NODE, running_loop
+from mq9.adapters import running_loop
 from mq9.errors import Mq9Error
 from mq9.integrations.agent_output import AgentOutput
 from mq9.integrations.durable.agent_run import AgentRun, ModelName, ModelReply
@@ -48,6 +48,7 @@ from mq9.integrations.durable.failures import Truncated
 from mq9.integrations.langgraph.checkpoints import TASK_PREFIX
 from mq9.integrations.langgraph.conversation import item_of
 from mq9.integrations.langgraph.effects import NODE, Effects, source_of
+from mq9.integrations.langgraph.node_responses import NodeResponses, Response
 from mq9.integrations.langgraph.questions import is_caused_by_answer
 
 Result = TypeVar("Result")
@@ -76,13 +77,14 @@ class _Call:
     """
 
     def __init__(
-        self, run: AgentRun, metadata: dict[str, Any], scope: str, effects: Effects | None
+        self, run: AgentRun, metadata: dict[str, Any], response: Response, effects: Effects | None
     ) -> None:
         """Create a call. Without `effects`, its response is neither emitted nor added to a turn."""
         self.is_open = True
         self.has_step = False
         self.began_on_loop = running_loop() is run.steps.loop
-        self.run, self._metadata, self._scope, self._effects = run, metadata, scope, effects
+        self.run, self.response = run, response
+        self._metadata, self._scope, self._effects = metadata, response.scope, effects
         self._model = ModelName(
             metadata.get("ls_model_name") or "", metadata.get("ls_provider") or ""
         )
@@ -148,10 +150,8 @@ class _Call:
             step.add_done_callback(lambda _: step.cancelled() or step.exception())
             return None
         self.is_open = False
-        return [
-            ChatGeneration(message=messages_from_dict([each])[0], generation_info=each["info"])
-            for each in await step
-        ]
+        self.response.value = await step
+        return _generations_in(self.response.value)
 
     def on_chunk(self, chunk: Any) -> None:
         """Count the usage of a streamed chunk, and emit its content.
@@ -185,7 +185,9 @@ class _Call:
         if self._reply.set_running_or_notify_cancel():
             self._reply.set_result(_reply_with(generations))
         if self._can_wait:
-            await asyncio.wrap_future(self._step)
+            value = await asyncio.wrap_future(self._step)
+            if self.response.prompt:  # No later run gets the response of any other call.
+                self.response.value = value
 
     async def fail(self, failure: BaseException) -> None:
         """Fail or cancel the step of the call. After failing it, wait for its end if possible."""
@@ -224,6 +226,13 @@ def _show(chunk: Any, output: AgentOutput) -> None:
         )
         output.reasoning(reasoning or chunk.additional_kwargs.get("reasoning_content") or "")
     output.text(str(chunk.text))
+
+
+def _generations_in(value: Any) -> list[ChatGeneration]:
+    return [
+        ChatGeneration(message=messages_from_dict([each])[0], generation_info=each["info"])
+        for each in deepcopy(value)  # The node can change its messages.
+    ]
 
 
 def _reply_with(generations: Sequence[Any]) -> ModelReply:
@@ -289,19 +298,18 @@ class ModelSteps(BaseCallbackHandler):
     run_inline = True
     raise_error = True
 
-    def __init__(self, run: AgentRun, effects: Effects, failures: Counter[str]) -> None:
+    def __init__(self, run: AgentRun, effects: Effects, responses: NodeResponses) -> None:
         self.run, self._effects = run, effects
-        self._failures = failures  # by node
+        self._responses = responses
         self._calls: dict[UUID, _Call] = {}
         self._nodes: dict[UUID, str] = {}  # those that run
-        self._with_calls: set[str] = set()
         self._has_new_response = False
 
     @classmethod
     async def open(cls, run: AgentRun, effects: Effects) -> ModelSteps:
         _wrap_models()
         return (_StreamedSteps if run.streams else cls)(
-            run, effects, Counter(await run.steps.checkpoints(FAILED_NODE))
+            run, effects, await NodeResponses.open(run.steps)
         )
 
     def on_chat_model_start(
@@ -314,11 +322,10 @@ class ModelSteps(BaseCallbackHandler):
         is_shown = TAG_NOSTREAM not in (fields.get("tags") or ()) and not any(
             each in node for each in _HOOK_NODES
         )
-        self._with_calls.add(node)
         self._calls[run_id] = _Call(
             self.run,
             metadata,
-            f"{node} {self._failures[node]}",
+            self._responses.begin(node),
             self._effects if is_shown else None,
         )
 
@@ -327,7 +334,16 @@ class ModelSteps(BaseCallbackHandler):
         call = self._calls.get(run_id)
         if call is None or call.has_step:
             return None
-        call.begin(call.prompt_of(messages, may_be_stored=not self._has_new_response))
+        response = call.response
+        response.prompt = call.prompt_of(messages, may_be_stored=not self._has_new_response)
+        if self._responses.reuse(response):
+            call.is_open = False
+            return ChatResult(generations=_generations_in(response.value))
+        response.position = (
+            self.run.response_position(response.scope, response.prompt)
+            or self.run.steps.last_question_position()
+        )
+        call.begin(response.prompt)
         generations = await call.stored()
         return None if generations is None else ChatResult(generations=generations)
 
@@ -349,24 +365,23 @@ class ModelSteps(BaseCallbackHandler):
             self._nodes[run_id] = (fields.get("metadata") or {}).get(NODE, "")
 
     def on_chain_end(self, outputs: Any, *, run_id: UUID, **_: Any) -> None:
-        self._with_calls.discard(self._nodes.pop(run_id, ""))
+        self._responses.on_finished(self._nodes.pop(run_id, ""))
 
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
-        """Record the failure of a node, so that its next attempt gets new model responses.
-
-        A response can be the cause, for example one that the node cannot parse.
-        """
+        """Decide which responses the node gets again; see node_responses.py."""
         node = self._nodes.pop(run_id, None)
-        # the caller gets the same question again, which can quote a response
-        if is_caused_by_answer(error):
+        if node is None:
+            return
+        # After an unusable answer, the caller gets the same question, which can quote a response.
+        if isinstance(error, GraphInterrupt) or is_caused_by_answer(error):
+            self._responses.on_interrupted(node)
             return
         is_failure = isinstance(error, Exception) and not isinstance(
             error, GraphBubbleUp | RetryLater | Mq9Error
         )
-        if node in self._with_calls and is_failure and not self.run.failures.is_of_call(error):
-            self._with_calls.remove(node)
-            self._failures[node] += 1
-            _on_loop(self.run, self.run.steps.add_checkpoint(FAILED_NODE, node))
+        blames_responses = is_failure and not self.run.failures.is_of_call(error)
+        for ref, value in self._responses.on_failed(node, blames_responses=blames_responses):
+            _on_loop(self.run, self.run.steps.add_checkpoint(ref, value))
 
     def close(self) -> None:
         """Cancel the open calls when the graph has ended: a node can abandon a stream."""

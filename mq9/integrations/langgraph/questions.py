@@ -12,6 +12,7 @@ from functools import wraps
 from itertools import pairwise
 from types import TracebackType
 from typing import Any, Final, Self
+from uuid import UUID
 
 import msgspec
 from langchain_core.callbacks import BaseCallbackHandler
@@ -30,21 +31,37 @@ from mq9.adapters import (
     consent_in,
     is_refusal,
     parsed,
+    refusal_of,
     running_loop,
 )
 from mq9.common.files import exact_json
-from mq9.integrations.durable.agent_run import AgentRun
-from mq9.integrations.langgraph.answers import answer_rules, question_of, resume_value
-from mq9.integrations.langgraph.breakpoints import AnyGraph
+from mq9.integrations.durable.agent_run import AgentRun, dropped_text
+from mq9.integrations.langgraph.answers import (
+    answer_rules,
+    may_approve,
+    question_of,
+    resume_value,
+    schema_of,
+    tools_in,
+)
+from mq9.integrations.langgraph.breakpoints import AnyGraph, Breakpoint, Level
+from mq9.integrations.langgraph.changes import (
+    can_make,
+    lost_nodes,
+    open_calls,
+    with_lost_channels_seen,
+)
 from mq9.integrations.langgraph.effects import Effects
 from mq9.integrations.langgraph.refusals import with_refusals
 from mq9.integrations.langgraph.synchronous import view_of
 from mq9.integrations.langgraph.tools import tool_nodes, with_subgraphs
+from mq9.integrations.tools import shown
 
 log = logging.getLogger("mq9.integrations")
 
 BREAKPOINT: Final = "breakpoint "  # begins the id of such a question
 _REMEDY: Final = "pass `response_schema=str` for a text, or `response_schema=bool` for an approval"
+_REASON_CHARS_MAX: Final = 1000
 Writes = Sequence[tuple[str, Any]]
 
 
@@ -56,6 +73,14 @@ class _Note(msgspec.Struct, omit_defaults=True):
     discarded: int = 0  # answers
     may_be_stale: bool = False  # the graph must raise the interrupt again before it gets the answer
     refusal: Any = None  # the answer, if the node has got it as a false text or object
+    calls: list[str] = []  # the ids of the valid tool calls that wait for the answer
+    tools: list[str] = []  # the names of those inside which the graph has raised the interrupt
+    reason: str = ""  # why the latest answer was discarded
+
+    @property
+    def name(self) -> str:
+        """The name of the question in the journal."""
+        return f"question {self.id} {self.discarded}"
 
 
 class Questions(BaseCallbackHandler):
@@ -70,8 +95,10 @@ class Questions(BaseCallbackHandler):
 
     def __init__(self, run: AgentRun, graph: AnyGraph, notes: list[_Note]) -> None:
         self._run, self._graph = run, graph
+        self._channels = {name for each in with_subgraphs(graph) for name in each.channels}
         self._notes = {each.id: each for each in notes}
         self._unsaved: list[_Note] = []
+        self._running_tools: dict[UUID, str] = {}  # their names
         self._resumed: _Note | None = None
         self._answers: dict[tuple[str, int], Any] = {}  # by id and `discarded`
 
@@ -80,6 +107,10 @@ class Questions(BaseCallbackHandler):
         questions = cls(
             run, graph, msgspec.convert(await run.steps.checkpoints(QUESTION_NOTE), list[_Note])
         )
+        earlier = [
+            await run.steps.unused_questions(each.name) for each in questions._notes.values()
+        ]
+        await run.steps.recall_answers([each for found in earlier for each in found])
         # release 0.6 has asked these, without names
         for question_id, question in run.task.snapshot or []:
             kind = bool if question_id.startswith(BREAKPOINT) else Any
@@ -89,7 +120,38 @@ class Questions(BaseCallbackHandler):
                 questions._note(question_id).may_be_stale = True
         return questions
 
-    async def resume(self, interrupt: Interrupt) -> Command[Any] | None:
+    async def check_changes(self, graph: AnyGraph, levels: list[Level]) -> None:
+        """Pause the task if the code would drop a node or a call for which an earlier run asked.
+
+        `graph` has the checkpointer. Nothing has run yet, so the earlier code can continue.
+        """
+        steps, saver = self._run.steps, graph.checkpointer
+        asked = await steps.unused_questions()
+        if not (asked and isinstance(saver, BaseCheckpointSaver) and may_approve(asked[-1].answer)):
+            return
+        for level in levels:
+            saved = await saver.aget_tuple(level.state.config)
+            for node in lost_nodes(level.graph, level.state, saved) if saved else ():
+                await steps.pause_as_undone(asked[-1], f"the graph has no node {node}")
+        for call in (each for level in levels for each in open_calls(level.state)):
+            note = next((n for n in reversed(self._notes.values()) if call["id"] in n.calls), None)
+            if note is None or can_make(graph, call):
+                continue
+            for question in await steps.unused_questions(note.name):
+                if may_approve(question.answer):
+                    await steps.pause_as_undone(question, dropped_text(call["name"]))
+
+    async def _note_new(self, note: _Note, question: Any, levels: list[Level]) -> None:
+        """Store the note of a new question, with the calls that `check_changes` protects."""
+        is_known = (note.id, note.discarded) in self._answers or note.calls
+        if is_known or await self._run.steps.unused_questions(note.name):
+            return
+        calls = [each for level in levels for each in open_calls(level.state)]
+        named = [each for each in calls if each["name"] in tools_in(question)]
+        note.calls = [each["id"] or "" for each in named or calls if can_make(self._graph, each)]
+        await self._save(note)
+
+    async def resume(self, interrupt: Interrupt, levels: list[Level]) -> Command[Any] | None:
         """The input with which the graph continues. Without a usable answer, the run ends here."""
         note = self._note(interrupt.id)
         if note.may_be_stale:
@@ -98,13 +160,25 @@ class Questions(BaseCallbackHandler):
         self._resumed = note
         tools = [name for node in tool_nodes(self._graph) for name in node.tools_by_name]
         question = question_of(interrupt)
+        await self._note_new(note, question, levels)
+        nodes = [
+            task.name
+            for level in levels
+            for task in level.state.tasks
+            if any(each.id == interrupt.id for each in task.interrupts)
+        ]
+        options: AskOptions = {
+            **answer_rules(interrupt),
+            "schema": schema_of(interrupt),
+            "approvers": self._run.approvers.of({*nodes, *note.tools, *tools_in(question)}),
+        }
         while True:
-            answer = await self._answer(note, question, answer_rules(interrupt))
+            answer = await self._answer(note, question, options)
             try:
                 value = resume_value(interrupt, answer, note.use, tools)
             except ValueError as failure:
                 log.warning("a graph asks again: %s", failure)
-                await self._discard_answer(note)
+                await self._discard_answer(note, refusal_of(failure))
             else:
                 if not answer_rules(interrupt):
                     self._run.steps.on_answer("interrupt", value, note.use, _REMEDY)
@@ -117,36 +191,42 @@ class Questions(BaseCallbackHandler):
             note.refusal = value if isinstance(value, dict) else str(value)
             await self._save(note)
 
-    def _with_refusals(self, saved: CheckpointTuple | None) -> CheckpointTuple | None:
+    def _for_graph(self, saved: CheckpointTuple | None) -> CheckpointTuple | None:
+        """Return a checkpoint as the graph must read it."""
+        if saved is None:
+            return None
+        saved = with_lost_channels_seen(saved, self._channels)
         refusals = [each.refusal for each in self._notes.values() if each.refusal is not None]
-        return with_refusals(saved, refusals) if saved is not None and refusals else saved
+        return with_refusals(saved, refusals) if refusals else saved
 
     async def reopen(self, interrupt: Interrupt, failure: Exception) -> None:
         """Discard an answer that the node failed to read, so that the question is asked again."""
         log.warning("a graph asks again, because its node cannot read the answer", exc_info=failure)
         note = self._note(interrupt.id)
         note.use = msgspec.structs.replace(note.use, is_inspected=True)
-        await self._discard_answer(note)
+        reason = refusal_of(failure) if isinstance(failure, ValueError) else repr(failure)
+        await self._discard_answer(note, reason)
 
-    async def pass_breakpoint(self, checkpoint_id: str, place: str) -> None:
+    async def pass_breakpoint(self, stop: Breakpoint, levels: list[Level]) -> None:
         """Return if the caller has permitted the graph to continue here."""
-        note = self._note(BREAKPOINT + checkpoint_id)
-        if not await self._answer(note, f"Continue {place}?", {"type": bool}):
+        note = self._note(BREAKPOINT + stop.checkpoint_id)
+        await self._note_new(note, stop.place, levels)
+        options: AskOptions = {"type": bool, "approvers": self._run.approvers.of(stop.nodes)}
+        if not await self._answer(note, f"Continue {stop.place}?", options):
             await self._discard_answer(note)  # a retry asks again
-            raise TaskFailed(f"the caller has stopped the graph {place}", state="canceled")
+            raise TaskFailed(f"the caller has stopped the graph {stop.place}", state="canceled")
 
     async def _answer(self, note: _Note, question: Any, rules: AskOptions) -> Any:
         key = note.id, note.discarded
         if key not in self._answers:
             # Without a type, `ask` would convert the answer for this code, and not for the node.
-            options: AskOptions = {"type": Any, **rules}
-            self._answers[key] = await self._run.task.ask(
-                question, name=f"question {note.id} {note.discarded}", **options
-            )
+            options: AskOptions = {"type": Any, "refusal": note.reason, **rules}
+            self._answers[key] = await self._run.task.ask(question, name=note.name, **options)
         return self._answers[key]
 
-    async def _discard_answer(self, note: _Note) -> None:
+    async def _discard_answer(self, note: _Note, reason: str = "") -> None:
         note.discarded += 1
+        note.reason = shown(reason, _REASON_CHARS_MAX)
         await self._save(note)
 
     def _note(self, question_id: str) -> _Note:
@@ -154,6 +234,21 @@ class Questions(BaseCallbackHandler):
 
     async def _save(self, note: _Note) -> None:
         await self._run.steps.add_checkpoint(QUESTION_NOTE, msgspec.to_builtins(note, enc_hook=str))
+
+    def on_tool_start(self, serialized: Any, input_str: str, *, run_id: UUID, **_: Any) -> None:
+        self._running_tools[run_id] = (serialized or {}).get("name", "")
+
+    def on_tool_end(self, output: Any, *, run_id: UUID, **_: Any) -> None:
+        self._running_tools.pop(run_id, None)
+
+    def on_tool_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
+        """Note which tool asks, because its approvers apply."""
+        tool = self._running_tools.pop(run_id, "")
+        for interrupt in error.args[0] if isinstance(error, GraphInterrupt) else ():
+            note = self._note(interrupt.id)
+            if tool not in note.tools:
+                note.tools.append(tool)
+                self._unsaved.append(note)
 
     def on_chain_error(self, error: BaseException, **_: Any) -> None:
         site = _call_of_interrupt(error) if isinstance(error, GraphInterrupt) else None
@@ -201,10 +296,10 @@ class Questions(BaseCallbackHandler):
             saver.put_writes(config, _without_failed_answer(writes), *args, **keywords)
 
         async def aget_tuple(_: Any, config: Any) -> CheckpointTuple | None:
-            return self._with_refusals(await saver.aget_tuple(config))
+            return self._for_graph(await saver.aget_tuple(config))
 
         def get_tuple(_: Any, config: Any) -> CheckpointTuple | None:
-            return self._with_refusals(saver.get_tuple(config))
+            return self._for_graph(saver.get_tuple(config))
 
         return view_of(
             saver,

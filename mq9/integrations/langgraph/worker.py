@@ -34,7 +34,7 @@ from mq9.errors import error
 from mq9.integrations.agent_output import AgentOutput, Hold
 from mq9.integrations.durable.agent_run import AgentRun, Framework, open_run, split_options
 from mq9.integrations.durable.context_log import WorkerContext
-from mq9.integrations.langgraph.breakpoints import find_breakpoints
+from mq9.integrations.langgraph.breakpoints import find_breakpoints, levels_of
 from mq9.integrations.langgraph.checkpoints import TASK_PREFIX, TaskSaver
 from mq9.integrations.langgraph.conversation import (
     MESSAGES,
@@ -224,8 +224,13 @@ class _Driver:
     async def _run_to_end(
         self, graph: Graph, payload: Any, options: dict[str, Any]
     ) -> StateSnapshot:
+        is_from_earlier_run = True
         while True:
             state = await graph.aget_state(options["config"])
+            levels = await levels_of(graph, state)
+            if is_from_earlier_run and not awaits_input(state):
+                await self.questions.check_changes(graph, levels)
+            is_from_earlier_run = False
             next_input: Any = None  # continues from the checkpoint
             if awaits_input(state):
                 next_input = (
@@ -238,10 +243,10 @@ class _Driver:
                 self.run.steps.skip_answers()
                 return state
             else:
-                async for checkpoint_id, place in find_breakpoints(graph, state):
-                    await self.questions.pass_breakpoint(checkpoint_id, place)
+                async for stop in find_breakpoints(graph, levels):
+                    await self.questions.pass_breakpoint(stop, levels)
                 if state.interrupts:
-                    next_input = await self.questions.resume(state.interrupts[0])
+                    next_input = await self.questions.resume(state.interrupts[0], levels)
                 if await self._was_updated(graph, options["config"], state):
                     continue
             try:

@@ -3,6 +3,7 @@
 docs/connect/openai-agents.md is the manual.
 """
 
+from mq9.integrations.durable.agent_run import current_approval
 from mq9.integrations.durable.budget import Budget
 from mq9.integrations.durable.versions import importing
 
@@ -11,4 +12,11 @@ with importing("openai-agents"):
     from mq9.integrations.openai_agents.runner import agent_worker, run_agent
     from mq9.integrations.openai_agents.tools import agent_tool
 
-__all__ = ["Budget", "agent_hand_off", "agent_tool", "agent_worker", "run_agent"]
+__all__ = [
+    "Budget",
+    "agent_hand_off",
+    "agent_tool",
+    "agent_worker",
+    "current_approval",
+    "run_agent",
+]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, suppress
-from functools import partial
 from typing import Any, Final, cast
 
 from agents import Agent, Model, ModelBehaviorError, ModelProvider, ModelResponse, Usage
@@ -29,6 +28,7 @@ from mq9.integrations.durable.agent_run import (
     tool_name_for,
 )
 from mq9.integrations.durable.failures import Truncated
+from mq9.integrations.openai_agents.asking_calls import check_asking_calls, with_asking_calls
 from mq9.integrations.openai_agents.history import calls_in
 from mq9.integrations.openai_agents.progress import current_progress
 from mq9.integrations.openai_agents.streams import can_stream, events_of
@@ -109,11 +109,17 @@ class _StepModel:
             keywords["input"] if "input" in keywords else args[1],
         )
         await progress.on_results(() if isinstance(sent, str) else reversed(sent))
-        request = partial(self._reply, on_event, args, keywords)
+        tools = keywords["tools"] if "tools" in keywords else args[3]
+
+        async def request() -> ModelReply:
+            reply = await self._reply(on_event, args, keywords)
+            return reply._replace(value=with_asking_calls(reply.value, tools, self._run))
+
         items = None if progress.is_nested else _with_calls
         stored = await self._run.call_model(
             self._name, request, items=items, replays_errors=progress.is_nested
         )
+        await check_asking_calls(stored, tools, self._run)
         progress.on_response(stored["output"], is_held=stored.get("is_held", False))
         return stored
 

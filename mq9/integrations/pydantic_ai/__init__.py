@@ -11,6 +11,7 @@ supervisor.py    the outermost one: approvals, the verdicts of hooks, and what p
 history.py       messages as the items of a conversation
 """
 
+from mq9.integrations.durable.agent_run import current_approval
 from mq9.integrations.durable.budget import Budget
 from mq9.integrations.durable.versions import importing
 
@@ -22,4 +23,11 @@ with importing("pydantic-ai-slim"):
         run_agent,
     )
 
-__all__ = ["Budget", "agent_hand_off", "agent_tool", "agent_worker", "run_agent"]
+__all__ = [
+    "Budget",
+    "agent_hand_off",
+    "agent_tool",
+    "agent_worker",
+    "current_approval",
+    "run_agent",
+]

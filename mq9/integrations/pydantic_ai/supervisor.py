@@ -151,16 +151,22 @@ class Supervisor(AbstractCapability[Any]):
         return node
 
     async def after_node_run(self, ctx: RunContext[Any], *, node: Any, result: Any) -> Any:
-        if isinstance(node, CallToolsNode) and isinstance(result, ModelRequestNode):
-            for call in map(tool_call, node.model_response.tool_calls):
-                if call.id in self._open_calls and self._has_result(call):
-                    raise TaskFailed(
-                        f"the tool {call.name} has run in this task, but the replay does not offer it or rejects its arguments: "
-                        "let `prepare`, filters and validation hooks depend only on `deps` and the messages"
-                    )
-            for part in result.request.parts:
-                if isinstance(part, ToolReturnPart | RetryPromptPart):
-                    await self._on_result(ctx, part)
+        if not isinstance(node, CallToolsNode):
+            return result
+        continues = isinstance(result, ModelRequestNode)
+        for call in map(tool_call, node.model_response.tool_calls):
+            if call.id not in self._open_calls:
+                continue
+            # After the end of the agent, an unused question can be one of the task's function.
+            await self.run.check_dropped(call, may_have_asked=continues)
+            if continues and self._has_result(call):
+                raise TaskFailed(
+                    f"the tool {call.name} has run in this task, but the replay does not offer it or rejects its arguments: "
+                    "let `prepare`, filters and validation hooks depend only on `deps` and the messages"
+                )
+        for part in result.request.parts if continues else ():
+            if isinstance(part, ToolReturnPart | RetryPromptPart):
+                await self._on_result(ctx, part)
         return result
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> Any:

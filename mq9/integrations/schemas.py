@@ -1,0 +1,69 @@
+"""Compares arguments and answers with a JSON Schema, where a framework shows no class. No IO.
+
+These are no validators: they find only what is certainly wrong.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from mq9.protocol.schema_fields import list_at, resolved
+
+Schema = dict[str, Any]
+# Pydantic converts no value of another type to these.
+_EXACT_TYPES: Final = {"string": str, "object": dict, "array": list}
+
+
+def takes_arguments(schema: Schema, arguments: Any) -> bool:
+    """Return False if a required parameter is missing, or has a value of another kind."""
+    if not isinstance(arguments, dict):
+        return False
+    for name, field in schema.get("properties", {}).items():
+        types = _types_of(field, schema)
+        classes = tuple(_EXACT_TYPES.get(each, object) for each in types)
+        if name in arguments and not isinstance(arguments[name], classes):
+            return False
+        # A strict schema requires all parameters, and omits the default None.
+        has_default = "default" in resolved(field, schema) or "null" in types
+        if name not in arguments and name in list_at(schema, "required") and not has_default:
+            return False
+    return True
+
+
+def takes_text(schema: Schema) -> bool:
+    """Return whether a string can fit the schema."""
+    return not {"string", ""}.isdisjoint(_types_of(schema, schema))
+
+
+def check_keys(value: Any, schema: Schema, root: Schema, place: str = "$") -> None:
+    """Raise ValueError if an object lacks a field beside an unknown key, which suggests a typo."""
+    members = [each for each in _members_of(schema, root) if each.get("type") != "null"]
+    if len(members) != 1:
+        return
+    fields = members[0].get("properties", {})
+    if isinstance(value, list):
+        for index, item in enumerate(value):
+            check_keys(item, members[0].get("items", {}), root, f"{place}[{index}]")
+    elif isinstance(value, dict):
+        missing = [name for name in fields if name not in value]
+        unknown = [name for name in value if name not in fields]
+        if missing and unknown and not members[0].get("additionalProperties"):
+            raise ValueError(
+                f"the answer lacks `{missing[0]}`, and has the unknown `{unknown[0]}` - at `{place}`"
+            )
+        for name in value.keys() & fields.keys():
+            check_keys(value[name], fields[name], root, f"{place}.{name}")
+
+
+def _members_of(schema: object, root: Schema) -> list[Schema]:
+    own = resolved(schema, root)
+    return [resolved(each, root) for each in list_at(own, "anyOf") + list_at(own, "oneOf")] or [own]
+
+
+def _types_of(schema: object, root: Schema) -> list[str]:
+    """Return the JSON types of a schema. An empty name stands for any type."""
+    return [
+        name
+        for member in _members_of(schema, root)
+        for name in list_at(member, "type") or [member.get("type", "")]
+    ]
