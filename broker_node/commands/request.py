@@ -622,7 +622,8 @@ class Request:
             claim = value(self.header, CLAIM_HEADER).decode(errors="replace")
         if is_task_id(task):
             event.set_task(task)
-            event.on_behalf_of = claim if is_claim(claim) else ""
+        if task and is_claim(claim):
+            event.on_behalf_of = claim
 
     def _agent_name(self) -> bytes:
         try:

@@ -92,19 +92,7 @@ def handle(request: Request) -> None:
     form, payload = _as_message(msgspec.json.encode(body.answer), named_node)
     header = _HEADER % (task_id, if_generation, form, answer_id.translate(_NO_DIGITS))
     header = with_lines(header, _claim_line(request, body.on_behalf_of))
-    # The answer must pass the content policies of both mailboxes, which can be the same one.
-    for recipient in dict.fromkeys((mailbox.address, address)):
-        offer = Offer(
-            _ORIGIN,
-            mailbox,
-            recipient,
-            header,
-            b"",
-            payload,
-            author=request.author,
-            request=request,
-        )
-        header = admit(partition.mailboxes, offer).header
+    header = _screened(request, mailbox, address, header, payload)
     if partition.transfers.is_remote(address):
         question_id = f"{node_name(node_id)}.{if_generation}"
         payload = msgspec.json.encode(
@@ -127,6 +115,25 @@ def handle(request: Request) -> None:
         partition.run_after_commit(mailbox, send, request.fail)
     else:
         send()
+
+
+def _screened(
+    request: Request, mailbox: Mailbox, address: bytes, header: bytes, payload: bytes
+) -> bytes:
+    """Return the header of an answer that has passed the content policies of both mailboxes."""
+    for recipient in dict.fromkeys((mailbox.address, address)):
+        offer = Offer(
+            _ORIGIN,
+            mailbox,
+            recipient,
+            header,
+            b"",
+            payload,
+            author=request.author,
+            request=request,
+        )
+        header = admit(request.partition.mailboxes, offer).header
+    return header
 
 
 def _claim_line(request: Request, claim: str | None) -> bytes:

@@ -1238,7 +1238,7 @@ class TaskStore:
             if record.entry is not None:
                 self._events.on_rank(mailbox, task)  # A task that runs again leaves the ledger.
             # Most open tasks have no time at all, and need no EXPIRY row.
-            has_time = record.deadline_ms or record.start_by_ms or record.check_ms or record.due_ms
+            has_time = any((record.deadline_ms, record.start_by_ms, record.check_ms, record.due_ms))
             if has_time or record.ask or record.wait:
                 self._schedule(mailbox, task)
 

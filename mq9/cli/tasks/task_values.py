@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -92,17 +93,13 @@ def answer_value(payload: bytes, kind: str | None, question: Question | None) ->
     text = payload.decode(errors="replace").strip()
     choices = question.choices if question else ()
     wanted_type = question.type if question else ""
-    types = {wanted_type} if wanted_type else _types_in(question.schema if question else None)
+    types = _types_in(question)
     if text in choices or wanted_type == "string":
         return text
     if types == {"string", "null"} and not choices:
         return None if text == "null" else text
 
-    # Where a text fits too, a word such as "no" may be meant as one.
-    takes_boolean = ("boolean" in types and "string" not in types) or any(
-        isinstance(each, bool) for each in choices
-    )
-    consent = consent_in(text) if takes_boolean else _BOOLEANS.get(text.lower())
+    consent = consent_in(text) if _takes_consent(types, choices) else _BOOLEANS.get(text.lower())
     if consent is not None:
         return consent
 
@@ -115,12 +112,23 @@ def answer_value(payload: bytes, kind: str | None, question: Question | None) ->
     return text
 
 
-def _types_in(schema: object) -> set[object]:
-    """Return the JSON types of a union. For such a type, a question has only a schema."""
+def _types_in(question: Question | None) -> set[object]:
+    """Return the JSON types that a question takes. Those of a union are only in its schema."""
     from mq9.protocol.schema_fields import list_at, resolved  # noqa: PLC0415  # not for --help
 
+    if question is None:
+        return set()
+    if question.type:
+        return {question.type}
+    schema = question.schema or {}
     names = [resolved(each, schema).get("type") for each in list_at(schema, "anyOf")]
     return {each if isinstance(each, str) else None for each in names}
+
+
+def _takes_consent(types: set[object], choices: Sequence[object]) -> bool:
+    """Return whether a word such as "no" stands for a boolean. Where a text fits too, it is one."""
+    is_boolean = "boolean" in types and "string" not in types
+    return is_boolean or any(isinstance(each, bool) for each in choices)
 
 
 def _takes_bytes(question: Question | None) -> bool:

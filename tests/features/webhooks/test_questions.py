@@ -62,7 +62,7 @@ def test_new_question_is_announced_once_without_its_content(site: AnnouncedMailb
     assert [each.call_id != call.call_id for each in site.calls_in(1)] == [True]
 
 
-def test_failed_announcement_is_repeated_after_a_restart_while_the_question_is_open(
+def test_failed_call_for_an_open_question_survives_a_restart(
     site: AnnouncedMailboxes,
 ) -> None:
     good(site.set_webhook(**QUESTIONS))

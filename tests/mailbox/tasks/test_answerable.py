@@ -35,7 +35,7 @@ def ask_as_task_of_boss(desk: TaskMailboxes, question: str, **form: Any) -> Repl
     return run
 
 
-def test_user_who_may_only_send_finds_her_questions_and_no_other_task(desk: TaskMailboxes) -> None:
+def test_sender_finds_her_questions_and_no_other_task(desk: TaskMailboxes) -> None:
     hers = ask_as_task_of_boss(desk, "for eve", approvers=["eve"], type="boolean")
     others = ask_as_task_of_boss(desk, "for boss", approvers=["boss"])
     for_all = ask_as_task_of_boss(desk, "for all")
@@ -60,7 +60,7 @@ def test_user_who_may_only_send_finds_her_questions_and_no_other_task(desk: Task
     assert inbox(desk) == []
 
 
-def test_question_of_a_subtask_appears_once_where_the_user_may_answer(desk: TaskMailboxes) -> None:
+def test_question_of_a_subtask_appears_once(desk: TaskMailboxes) -> None:
     good(send(desk.boss, b"work"))
     parent = desk.take()
     child = desk.child(parent)
@@ -74,7 +74,7 @@ def test_question_of_a_subtask_appears_once_where_the_user_may_answer(desk: Task
     desk.check_nothing_stays()
 
 
-def test_member_of_a_tenant_finds_its_questions_with_short_names() -> None:
+def test_member_of_a_tenant_gets_short_names() -> None:
     with open_scene("server") as scene:
         sender = user_line("ana", "acme").replace("groups=", "groups=finance,")
         scene.grant(*tenant_lines("acme", "other"), sender, "ana never receive, manage >")

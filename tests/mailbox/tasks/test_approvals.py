@@ -170,7 +170,7 @@ def test_client_cannot_write_a_record(desk: TaskMailboxes, name: bytes) -> None:
     assert "mallory" not in json.dumps(desk.take())
 
 
-def test_audit_log_has_each_attempt_at_the_root_and_at_the_subtask() -> None:
+def test_audit_log_of_root_and_subtask_has_each_attempt() -> None:
     with AuditedMailboxes(audit_retention_s=3600) as desk:
         root = desk.start()
         child = desk.child(root)
