@@ -14,6 +14,7 @@ from functools import partial
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple, Protocol
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.base.coroutines import Runner
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import Cancellable, LoopHooks
@@ -330,6 +331,8 @@ class Referee:
             asked.timer.cancel()
         if asked.runner is not None:
             asked.runner.cancel()
+            assert asked.assignment is not None, "`_start` sets both"
+            asked.assignment.on_report = ignore_result  # It refers to the question.
             self._running -= 1
             if self._queue and not self._is_closed:
                 self._hooks.call_soon(self._start_queued)

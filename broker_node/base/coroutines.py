@@ -20,6 +20,7 @@ from collections.abc import Callable, Coroutine, Generator, Sequence
 from functools import partial
 from typing import Any, Final
 
+from broker_node.base.callbacks import ignore_result
 from mq9.errors import Mq9Error, error
 
 log = logging.getLogger("mq9.broker")
@@ -69,6 +70,7 @@ class Runner:
     def cancel(self) -> None:
         """End the coroutine at its `await`. If it cancels itself, it runs up to its next wait."""
         self._is_cancelled = True
+        self._done = ignore_result  # The owner of the callback usually keeps this runner.
         if not self._is_running:
             self._work.close()
 

@@ -130,7 +130,7 @@ def test_burst_causes_no_full_collection(process):
         assert not process.frees_old_cycle(after_s=limits.GC_GROWTH_PERIOD_S / 3 + 1)
 
 
-def test_growth_near_the_memory_limit_causes_a_full_collection_at_once(process):
+def test_growth_near_the_limit_is_collected_at_once(process):
     """The pause is far too long for any other reason, and the memory has not even doubled."""
     process.size, process.slowdown = 5.0, 10.0
     process.collector.watch_limit(lambda: 2e8)

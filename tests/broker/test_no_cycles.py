@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from itertools import product
 from pathlib import Path
 from typing import Final
 
@@ -84,7 +85,7 @@ def test_failing_commands(is_cluster: bool) -> None:
         (b"{}", header_block(ttl="soon")),
         (b"{}", header_block(msg_id="once")),
     ]
-    codes: Counter[bytes] = Counter()
+    codes: Counter[bool] = Counter()
     with MailboxWithUsers(is_cluster) as office, office.exits:
         office.grant()
         clients = [office.connect(key) for key in (BOSS_KEY, EVE_KEY)]
@@ -93,9 +94,8 @@ def test_failing_commands(is_cluster: bool) -> None:
             for name, row in sorted(COMMANDS.items(), key=lambda each: b"REMOVE" in each[0]):
                 for rest in rests.get(row.scope, ("",)):
                     subject = f"$mq9.AI.{b'.'.join(name).decode()}{rest}"
-                    for client in clients:
-                        for body, header in contents:
-                            client.publish(subject, body, client.inbox, header)
+                    for client, (body, header) in product(clients, contents):
+                        client.publish(subject, body, client.inbox, header)
                         codes.update(b'"code"' in each.payload for each in client.take())
             office.system.advance(70)
             cycles = repeated(take_cycles())

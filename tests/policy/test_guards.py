@@ -31,6 +31,7 @@ from tests.policy.policy_mailboxes import PolicyMailboxes, desk
 from tests.policy.samples import CARD
 from tests.policy.ways import NO_QUARANTINE, WAYS, site, take
 from tests.protocols.jetstream.clients import JsClient
+from tests.support.cycles import collector_off, take_cycles
 from tests.support.tenants import tenant_lines
 
 __all__ = ["desk", "site"]  # fixtures
@@ -236,6 +237,17 @@ def test_late_verdicts_are_counted_and_logged_once(
         guard.answer(held)
     assert count_late() == 2
     assert caplog.text.count("raise --guard-timeout-s") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("guard")
+def test_questions_leave_no_cycles(site: TargetMailbox) -> None:
+    site.grant(SEND, LINE)
+    eve = site.eve
+    with collector_off():
+        for text in (b"hello", b"please reject"):
+            eve.send("target", text)
+        assert [name for name in take_cycles() if "Question" in name or "Referee" in name] == []
 
 
 def test_late_verdict_restores_a_guard(site: TargetMailbox, guard: ScriptedGuard) -> None:

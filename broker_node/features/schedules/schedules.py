@@ -622,6 +622,7 @@ class Schedules(PartitionPart):
             task = self._store(mailbox, name, message, due_ms, ticket)
         except NotLoaded as verdict:
             resume = partial(self._on_verdict, mailbox.address, name, schedule.next_ms, ticket)
+            verdict.__traceback__ = None  # It refers to this frame, which keeps the error.
             ask = partial(verdict.load, resume, "")
             mailbox.backend.commit.then(lambda _: ask())  # The question is no part of this block.
             return _Outcome(schedule, event.size)

@@ -148,6 +148,7 @@ class DeadLetters:
         try:
             transfer = admit(self.mailboxes, offer).transfer()
         except NotLoaded as verdict:
+            verdict.__traceback__ = None  # One of its frames keeps the error.
             verdict.load(partial(self._admit, offer, receipt, letter, done), "")
         except Mq9Error as refusal:
             done(letter, refusal)

@@ -466,7 +466,7 @@ class Transfers:
                 if not is_missing:
                     self._check_target(backend, address, inquiry)
             except Mq9Error as failure:
-                done(failure)
+                done(failure.with_traceback(None))  # Its frames lead to a caller that keeps it.
                 return
             if is_missing:
                 resume = partial(self._check_here, backend, addresses[index:], inquiry, done)

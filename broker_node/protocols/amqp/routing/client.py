@@ -503,7 +503,7 @@ class Routing:
             routes = await self._route(exchange, burst)
         except (Mq9Error, AmqpError) as failure:
             for _ in burst:
-                self._take().done(failure)
+                self._take().done(failure.with_traceback(None))
             return
         routed = self._take_routed(burst, routes)
         has_copies = bool(exchange) and any(len(bindings) > 1 for _, bindings in routed)
@@ -550,7 +550,7 @@ class Routing:
                 self._check(each, len(bindings))
                 routed.append((each, bindings))
             except (Mq9Error, AmqpError) as failure:
-                each.done(failure)
+                each.done(failure.with_traceback(None))
         return routed
 
     async def _route(self, exchange: str, burst: list[_Publication]) -> list[list[Binding]]:
