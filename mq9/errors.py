@@ -51,6 +51,21 @@ class Mq9Error(Exception):
     def __str__(self) -> str:
         return f"{self.text} ({self.code})"
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return reduced(self)
+
+
+def reduced(failure: BaseException) -> tuple[Any, ...]:
+    """Implement `__reduce__` for an exception whose constructor does not take its `args`.
+
+    By default, `pickle` calls the constructor with them, and that failure hangs a process pool.
+    """
+    return _restored, (type(failure), failure.args), vars(failure)
+
+
+def _restored(kind: type[BaseException], args: tuple[Any, ...]) -> BaseException:
+    return kind.__new__(kind, *args)
+
 
 class RequestError(Mq9Error):
     """The request is wrong; the same request fails again."""

@@ -108,6 +108,8 @@ class Function:
         """Call only the function, without what a worker does before and after it."""
         running_task.set(task)
         message = task.message
+        if message.headers and (message.is_reference or message.has_files):
+            message.set_objects(task.link.objects)
         if message.is_reference and self._convert not in (itself, as_file):
             message = await message.loaded()
         try:

@@ -49,7 +49,7 @@ from mq9.client.data.spans import trace_processing
 from mq9.client.durable.running_task import RunningTask
 from mq9.client.replay.stored_errors import chain_of
 from mq9.client.requests.commands import CommandClient
-from mq9.client.runs.task_link import WorkerState
+from mq9.client.runs.task_link import TaskLink, WorkerState
 from mq9.client.tasks.task import RetryLater, TaskFailed
 from mq9.errors import Mq9Error
 from mq9.protocol.address import public_address
@@ -125,6 +125,7 @@ class Workers:
             is_draining=lambda: consumer.is_draining,
             drain_left_s=consumer.drain_left_s,
             is_stopping=lambda: self._is_stopping,
+            stop_run=self._stop_run,
         )
 
     async def run(self) -> None:
@@ -368,6 +369,10 @@ class Workers:
         for task, (_, message) in list(self._running.items()):
             if message.msg_id == msg_id and self._consumer.lease_of_attempt(message) is None:
                 self._stop(task, reason)
+
+    def _stop_run(self, link: TaskLink, reason: Mq9Error) -> None:
+        for task in [each for each in self._running if each.link is link]:
+            self._stop(task, reason)
 
     def _stop(self, task: RunningTask, reason: Mq9Error) -> None:
         if task not in self._running:

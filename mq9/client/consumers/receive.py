@@ -13,10 +13,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import threading
 import time
+from contextlib import suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from mq9.client.consumers.leases import Lease, LeaseKeeper
@@ -24,9 +25,9 @@ from mq9.client.consumers.receive_termination import receive_loops
 from mq9.client.data.message import ACKNOWLEDGED, Message
 from mq9.client.data.missing_keys import refusing_ack
 from mq9.client.data.sealing import refusal
-from mq9.client.requests.commands import CommandClient, Leased
+from mq9.client.requests.commands import CommandClient, Leased, fetch_observer
 from mq9.client.runtime.background import process_number, run_on
-from mq9.client.transport.retry import Closed, backoff_s
+from mq9.client.transport.retry import GRACE_S, Attempts, CallLimit, Closed, backoff_s
 from mq9.common.config.limits import ACK_WAIT_MS_DEFAULT
 from mq9.errors import (
     CapacityError,
@@ -90,6 +91,8 @@ class Inbox:
         self._receiver = Receiver(None, None)  # who works on the message
         self._waiter: asyncio.Future[Message] | None = None  # of the running `receive`
         self._fetching: asyncio.Task[None] | None = None
+        self._reply_due_s = 0.0  # when the broker ends the wait of that FETCH
+        self._attempts: Attempts | None = None  # of that FETCH
         self._returning: asyncio.Task[None] | None = None  # a message that the program has not got
         # Whether the last FETCH got no reply. It may have leased a message to this connection.
         self._is_reply_missing = False
@@ -154,53 +157,104 @@ class Inbox:
 
     async def _wait(self, waiter: asyncio.Future[Message], timeout_s: float | None) -> None:
         """Fetch until `waiter` has a message."""
-        end_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
+        limit = CallLimit(timeout_s)
         pauses_s = backoff_s()
         while not waiter.done():
             try:
                 if self._message is not None:
-                    await self._acknowledge(self._message)
+                    ack_timeout_s = limit.reply_timeout_s(self._client.timeout_s)
+                    await self._acknowledge(self._message, ack_timeout_s)
                 if receive_loops.is_ending and (self._fetching is None or self._fetching.done()):
                     await asyncio.wait([waiter])  # until the end of the program cancels this call
-                # The FETCH has its own task, which continues if the program stops waiting, because
-                # a message may be on its way.
-                left_s: float | None = max(0.0, end_s - time.monotonic())
-                if self._fetching is None or self._fetching.done():
-                    self._fetching = asyncio.create_task(self._fetch(min(WAIT_S, left_s or 0.0)))
-                    self._fetching.add_done_callback(_ignore_failure)
-                    left_s = None  # the broker replies in time
-                await asyncio.wait([self._fetching], timeout=None if left_s == math.inf else left_s)
-                if self._fetching.done():
-                    self._fetching.result()
+                await self._wait_for_fetch(limit)
             except (UnavailableError, CapacityError) as failure:
                 # CapacityError means that too many workers wait at the broker already.
                 if isinstance(failure, Closed):
                     raise
-                if isinstance(failure, UnavailableError) and time.monotonic() >= end_s:
+                if isinstance(failure, UnavailableError) and not limit.left_s:
                     raise
-                log.warning("cannot receive from %s: %s; retrying", self._mail_address, failure)
-                await asyncio.sleep(min(next(pauses_s), max(0.0, end_s - time.monotonic())))
-            if not waiter.done() and time.monotonic() >= end_s:
+                self._log_retry(failure)
+                await asyncio.sleep(min(next(pauses_s), limit.left_s))
+            if not waiter.done() and not limit.left_s:
                 text = f"no message arrived in {self._mail_address} within {timeout_s:g} s"
                 raise RequestTimeout("TIMEOUT", text, status=409)
+
+    async def _wait_for_fetch(self, limit: CallLimit) -> None:
+        """Wait for the reply to one FETCH, or until the limit.
+
+        The FETCH has its own task, which continues if the program stops waiting, because a message
+        may be on its way.
+        """
+        if self._fetching is None or self._fetching.done():
+            wait_s = min(WAIT_S, limit.left_s)
+            self._reply_due_s = time.monotonic() + wait_s
+            self._fetching = asyncio.create_task(self._fetch(wait_s))
+            self._fetching.add_done_callback(_ignore_failure)
+        fetching = self._fetching
+        if limit.timeout_s is None:
+            await asyncio.wait([fetching])
+        elif self._reply_due_s > time.monotonic() + limit.left_s + GRACE_S:
+            # The FETCH of an earlier call waits at the broker for longer than this call may.
+            await asyncio.wait([fetching], timeout=limit.left_s)
+        else:
+            await self._wait_for_reply(fetching, limit)
+        if fetching.done():
+            fetching.result()
+
+    async def _wait_for_reply(self, fetching: asyncio.Task[None], limit: CallLimit) -> None:
+        """Wait for a reply that is due. If none comes, raise the error of a request without one."""
+        connection = self._client.channel.connection
+        attempts = Attempts(limit.left_s + GRACE_S, connection.congestion)
+        with suppress(TimeoutError):
+            async with attempts.until_deadline():
+                await asyncio.wait([fetching])
+        if fetching.done() or (self._waiter is not None and self._waiter.done()):
+            return
+        if not connection.is_online:
+            raise error("UNAVAILABLE", reason=connection.why_not_connected())
+        refusal = None if self._attempts is None else self._attempts.refusal
+        raise refusal or attempts.deadline_error()
+
+    def _log_retry(self, failure: Mq9Error) -> None:
+        log.warning("cannot receive from %s: %s; retrying", self._mail_address, failure)
+
+    async def _request_message(self, wait_s: float) -> list[Message]:
+        """Repeat a FETCH until it has a reply, also if the program waits no longer.
+
+        A request without a reply may have leased a message, which no other reader would get.
+        """
+        fetch_observer.set(partial(setattr, self, "_attempts"))
+        pauses_s = backoff_s()
+        while True:
+            # Without `hold`, the broker repeats the message of a reply that was lost.
+            hold = not self._is_reply_missing
+            self._is_reply_missing = True
+            try:
+                messages = await self._client.fetch(
+                    self._mail_address,
+                    group_name=self._group_name,
+                    num_msgs=1,
+                    max_wait_s=wait_s,
+                    hold=hold,
+                    fence=True,
+                )
+            except UnavailableError as failure:
+                if isinstance(failure, Closed) or not self.is_open:
+                    raise
+                if self._waiter is not None:
+                    self._log_retry(failure)
+            else:
+                self._is_reply_missing = False
+                return messages
+            wait_s = 0.0
+            await asyncio.sleep(next(pauses_s))
 
     async def _fetch(self, wait_s: float) -> None:
         """Fetch one message for the waiting program. If nobody waits, return it to the group."""
         if self._returning is not None:  # otherwise this FETCH could get a later message first
             returning, self._returning = self._returning, None
             await returning
-        # Without `hold`, the broker repeats the message of a reply that was lost.
-        hold = not self._is_reply_missing
-        self._is_reply_missing = True
-        messages = await self._client.fetch(
-            self._mail_address,
-            group_name=self._group_name,
-            num_msgs=1,
-            max_wait_s=wait_s,
-            hold=hold,
-            fence=True,
-        )
-        self._is_reply_missing = False
+        messages = await self._request_message(wait_s)
         if not messages:
             return
         message = messages[0]
@@ -236,9 +290,9 @@ class Inbox:
         self._client.channel.check_open()  # after that, the loop may have ended
         return await run_on(self._loop, self._acknowledge(message))
 
-    async def _acknowledge(self, message: Message) -> bool:
+    async def _acknowledge(self, message: Message, timeout_s: float | None = None) -> bool:
         try:
-            await self._return(message, outcome="done")
+            await self._return(message, outcome="done", timeout_s=timeout_s)
         except (DeliveryLost, NotFound) as lost:
             log.info("cannot acknowledge: %s", lost)
             return False
@@ -316,6 +370,7 @@ class Inboxes:
         self._keeper = keeper
         # The key is the mailbox and the group. The least recently used inbox comes first.
         self._inboxes: dict[tuple[str, str], Inbox] = {}
+        self._closing: set[asyncio.Task[None]] = set()
 
     async def receive(
         self,
@@ -329,7 +384,10 @@ class Inboxes:
         inbox = self._inboxes.pop(key, None) or Inbox(self._client, self._keeper, *key)
         if len(self._inboxes) >= INBOXES_MAX:
             oldest_key = next(iter(self._inboxes))
-            await self._inboxes.pop(oldest_key).close(is_handled=True)
+            # Its acknowledgement must not delay this call beyond its limit.
+            closing = asyncio.create_task(self._inboxes.pop(oldest_key).close(is_handled=True))
+            self._closing.add(closing)
+            closing.add_done_callback(self._closing.discard)
         self._inboxes[key] = inbox
         return await inbox.receive(timeout_s, receiver, sealed_only=sealed_only)
 
@@ -341,7 +399,8 @@ class Inboxes:
     async def close(self, *, is_handled: bool) -> None:
         """Close all inboxes, because the client closes."""
         inboxes, self._inboxes = self._inboxes, {}
-        await asyncio.gather(*(inbox.close(is_handled=is_handled) for inbox in inboxes.values()))
+        closing = [inbox.close(is_handled=is_handled) for inbox in inboxes.values()]
+        await asyncio.gather(*closing, *self._closing)
 
 
 def _ignore_failure(task: asyncio.Task[None]) -> None:

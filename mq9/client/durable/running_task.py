@@ -160,7 +160,6 @@ class RunningTask:
         self._add_worker = make_room
         # An update or a pause has given the task back to the broker.
         self._has_updated_state = False
-        self._ends_itself = False  # `update` has reported an end, or is doing so
         self._stored = Snapshot()
         self._sends: list[Send] = []
         self._cleanups: list[StepPlan] = []
@@ -956,6 +955,7 @@ class RunningTask:
         _hide_continued_header(new.first)
         link.current, link.first, link.head = new.current, new.first, new.head
         link.lease, link.started_s = new.lease, time.monotonic()
+        link.cut_off_by = None  # A parked run has no lease.
         self.message, self._lease = new.first, new.lease()
         self._stored.continue_with(delivery._stored)
         if self._output is not None:
@@ -1064,7 +1064,7 @@ class RunningTask:
             try:
                 await self.link.command("TASK.GET", fields)
             except (DeliveryLost, TaskEnded):
-                return self._ends_itself
+                return self.link.ends_itself
 
     async def update(self, *, state: str = "working", **fields: Any) -> None:
         """Send a TASK.UPDATE with these fields.
@@ -1076,11 +1076,11 @@ class RunningTask:
         }
         if state != "working":
             await self.flush_output()
-        self._ends_itself = state in ENDED  # The notice of the end can overtake the reply.
+        self.link.ends_itself = state in ENDED  # The notice of the end can overtake the reply.
         try:
             await self.link.update(state=state, **values)
         except BaseException:  # After an error or a cancellation, the end is not confirmed.
-            self._ends_itself = False
+            self.link.ends_itself = False
             raise
         self._has_updated_state = state != "working"
 

@@ -19,11 +19,11 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import re
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -49,6 +49,7 @@ from mq9.client.replay.machine import record_of
 from mq9.client.replay.repairs import token_for
 from mq9.client.replay.stored_errors import restored_error, stored_error
 from mq9.client.requests.agent_addresses import find_agent, resolve_at_peer
+from mq9.client.requests.objects import ObjectStore
 from mq9.client.runs.history import digest, input_json, shape_of
 from mq9.client.runs.run import OpenCall, Run, StepScope, branch_of
 from mq9.client.runs.run_output import RunOutput, Source
@@ -56,6 +57,7 @@ from mq9.client.runs.sends import address_of
 from mq9.client.runs.waits import Wait
 from mq9.client.tasks.task import ENDED, Task, TaskFailed, TaskReader, TaskStatus, submitted_task
 from mq9.client.tasks.task_records import Part, check_name
+from mq9.client.transport.retry import NO_LIMIT, CallLimit
 from mq9.common.base.backoff import next_pause
 from mq9.common.config.limits import KEY_BYTES_MAX
 from mq9.common.files import exact_json
@@ -68,6 +70,8 @@ FIRST_CHECK_S: Final = 0.05
 CHECK_S_MAX: Final = 1.0
 # Each upload of the same file has another id, so a digest of the payload omits it.
 _OBJECT_ID: Final = re.compile(rb'(?<=\{"\$object":\{"id":")[0-9a-f]{32}')
+
+Result = TypeVar("Result")
 
 
 class _Child(NamedTuple):
@@ -161,7 +165,7 @@ class Subtasks:
             if self._run.is_checking:  # A replay check must not upload them.
                 await self._run.waits.halt()
             holder = link.address if isinstance(mail_address, Capability) else mail_address
-            payload, options = await self._client.objects.task_message(
+            payload, options = await link.objects.task_message(
                 holder, payload, options, None, link.name
             )
         stem = options.get("msg_id") or name or _digest(payload, has_files=has_files)
@@ -335,7 +339,7 @@ class Subtasks:
             except NotFound as failure:
                 if failure.code != NO_AGENT:
                     # The next attempt needs the present address.
-                    await find_agent(client, mail_address, failure, used)
+                    await run.link.outlast(partial(find_agent, client, mail_address, failure, used))
                 raise
             on_sent(f"{reply['mail_address']}/{reply['task']}")
         if is_own or reply["mail_address"] == run.link.address:
@@ -417,6 +421,17 @@ class _SubtaskReader(TaskReader):
         # This is set once the function has received it.
         self._outcome: dict[str, Any] | None = None
         self._failure: TaskFailed | None = None
+
+    def request(self, send: Callable[[], Awaitable[Result]]) -> Awaitable[Result]:
+        """Wait out an outage, which the parent would take for a failure of its child."""
+        return self._run.link.outlast(send)
+
+    def objects(self, limit: CallLimit = NO_LIMIT) -> ObjectStore:
+        return self._run.link.objects
+
+    def reply_timeout_s(self, limit: CallLimit, wait_s: float) -> float:
+        """A parent's limit counts only once the broker has said that the child is still open."""
+        return self.client.timeout_s
 
     @property
     def _needs_call(self) -> bool:

@@ -34,6 +34,7 @@ Params = ParamSpec("Params")
 Result = TypeVar("Result")
 Owner = TypeVar("Owner", bound="CommandClient")
 Command = Callable[Concatenate[Owner, Params], Coroutine[Any, Any, Result]]
+_Lookup = tuple[asyncio.AbstractEventLoop, str, float | None]  # with the text and the timeout
 
 AGENTS_MAX: Final = 100  # results of the search for an address of an earlier release
 ADDRESSES_MAX: Final = 1024  # the client remembers so many texts that are no names
@@ -56,7 +57,7 @@ class Names:
         self.resolved: set[str] = set()  # these keys of `own_mailboxes` are names
         self.addresses: set[str] = set()  # texts that are known to be no names
         self.unstarted: set[str] = set()  # names and addresses of agents before their `with`
-        self.lookups: dict[tuple[asyncio.AbstractEventLoop, str], asyncio.Task[str | Mq9Error]] = {}
+        self.lookups: dict[_Lookup, asyncio.Task[str | Mq9Error]] = {}
 
     def add_unstarted(self, *names: str) -> None:
         if len(self.unstarted) < ADDRESSES_MAX:
@@ -83,13 +84,13 @@ async def resolve_at_peer(client: CommandClient, text: str) -> None:
 async def _look_up(client: CommandClient, text: str, timeout_s: float | None = None) -> str:
     """Ask the broker about a text. Returns its address if it is a name, or else "".
 
-    Concurrent calls share the request, and keep their order.
+    Concurrent calls with the same timeout share the request, and keep their order.
     """
     if isinstance(text, Capability) or _is_no_name(text):
         return ""
     names = client.names
     own = client.own_mailboxes
-    key = (asyncio.get_running_loop(), text)
+    key = (asyncio.get_running_loop(), text, timeout_s)
     if key not in names.lookups:
         names.lookups[key] = asyncio.create_task(_request_address(client, text, timeout_s))
         names.lookups[key].add_done_callback(lambda _: names.lookups.pop(key))
@@ -141,14 +142,15 @@ def finds_agent(method: Command[Owner, Params, Result]) -> Command[Owner, Params
         address = args[0] if args else kwargs.get("mail_address")
         if not isinstance(address, str):
             return await method(client, *args, **kwargs)  # raises the right error
+        timeout_s = cast("float | None", kwargs.get("timeout_s"))
         if not looks_like_address(address):
-            await resolve(client, address, cast("float | None", kwargs.get("timeout_s")))
+            await resolve(client, address, timeout_s)
         while True:
             used = client.own_mailboxes.get(address)
             try:
                 return await method(client, *args, **kwargs)
             except (NotFound, Forbidden) as failure:
-                if not await find_agent(client, address, failure, used):
+                if not await find_agent(client, address, failure, used, timeout_s=timeout_s):
                     raise
 
     return call
@@ -161,6 +163,7 @@ async def find_agent(
     used: str | None,
     *,
     by_name: bool = True,
+    timeout_s: float | None = None,
 ) -> bool:
     """Look for a better address after a failed request. Returns whether a retry can help.
 
@@ -176,20 +179,20 @@ async def find_agent(
         return False  # A complete address and a capability are no names.
 
     if is_missing and address not in own:
-        await open_with_key(client, address)
+        await open_with_key(client, address, timeout_s)
     if own.get(address) != used:
         return True
     if used is not None and address not in client.names.resolved:
         return False  # The request had the known address of the mailbox already.
 
-    new_address = await _look_up(client, address) if by_name else ""
+    new_address = await _look_up(client, address, timeout_s) if by_name else ""
     if is_missing and not new_address and used is None and "@" not in address:
-        new_address = await _new_address(client, address)
+        new_address = await _new_address(client, address, timeout_s)
         if new_address:
             warn(f"the address {address!r} of an agent", repr(new_address), stacklevel=4)
     # A changed address may be enough, as for sending. Otherwise try the owner token too.
     if is_missing and new_address and own.get(address) == used:
-        await open_with_key(client, new_address)
+        await open_with_key(client, new_address, timeout_s)
         own[address] = own.get(new_address, new_address)
     return own.get(address) != used
 
@@ -226,7 +229,9 @@ async def address_with_key(client: CommandClient, text: object) -> str:
     return complete if "~" in complete else ""
 
 
-async def open_with_key(client: CommandClient, address: str) -> bool:
+async def open_with_key(
+    client: CommandClient, address: str, timeout_s: float | None = None
+) -> bool:
     """Let a client read the mailbox of an agent that it does not run.
 
     Returns True if this call has found that the mailbox belongs to the user's agent key.
@@ -239,20 +244,22 @@ async def open_with_key(client: CommandClient, address: str) -> bool:
         candidates.append(dead_letter_address(f"{source}~{owner_token(key, source)}"))
     for complete in candidates:
         with suppress(Forbidden, NotFound):
-            await client.channel.mailbox_info(complete)
+            await client.channel.mailbox_info(complete, timeout_s)
             client.own_mailboxes[address] = complete
             return True
     return False
 
 
-async def _new_address(client: CommandClient, earlier: str) -> str:
+async def _new_address(client: CommandClient, earlier: str, timeout_s: float | None) -> str:
     """Return the address of the agent that had `earlier` in earlier releases.
 
     Returns "" if no agent fits, or several do.
     """
     fields = {"text": earlier.replace(".", " "), "limit": AGENTS_MAX}
     try:
-        agents = (await client.command("AGENT.DISCOVER", fields=fields))["agents"]
+        agents = (await client.command("AGENT.DISCOVER", fields=fields, timeout_s=timeout_s))[
+            "agents"
+        ]
     except Mq9Error:
         return ""
     found = {str(agent.get("mailbox")) for agent in agents if address_for(agent["name"]) == earlier}

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack
 
 import msgspec
@@ -79,6 +80,7 @@ from mq9.client.requests.own_agents import OwnAgents
 from mq9.client.requests.queries import Query, QueryOptions, all_messages, first_messages
 from mq9.client.requests.repeats import RepeatedMessages
 from mq9.client.transport.connection import Connection, ConnectOptions, server_list
+from mq9.client.transport.retry import Attempts
 from mq9.common.config.limits import FETCH_MESSAGES_DEFAULT
 from mq9.common.files import exact_json
 from mq9.errors import (
@@ -113,6 +115,10 @@ class Leased(list[Message]):
         super().__init__(messages)
         self.lease_s = lease_s
         self.is_complete = is_complete  # See `wire.is_complete`.
+
+
+# Gets the attempts of each `fetch` of the current asyncio task, to explain why it has no reply yet.
+fetch_observer: ContextVar[Callable[[Attempts], None] | None] = ContextVar("observer", default=None)
 
 
 class CommandClient:
@@ -223,7 +229,9 @@ class CommandClient:
             try:
                 reply = await self.channel.command(name, arguments, fields, headers, limit_s)
             except (NotFound, Forbidden) as failure:
-                if not (address and await find_agent(self, address, failure, used)):
+                if not (
+                    address and await find_agent(self, address, failure, used, timeout_s=timeout_s)
+                ):
                     raise
             else:
                 if name.startswith("TASK.") and not exact_json.keeps_all_digits():
@@ -435,7 +443,7 @@ class CommandClient:
                 self.channel.attempts(timeout_s), target, raw, reply_fields, headers
             )
         except (NotFound, Forbidden) as failure:
-            if not await find_agent(self, mail_address, failure, used):
+            if not await find_agent(self, mail_address, failure, used, timeout_s=timeout_s):
                 raise
             return await self.post(mail_address, payload, options, extra, timeout_s, given_head)
         except RequestError as failure:
@@ -530,6 +538,8 @@ class CommandClient:
         }
         deadline_s = (self.timeout_s if timeout_s is None else timeout_s) + max_wait_s
         attempts = self.channel.attempts(deadline_s)
+        if (observe := fetch_observer.get()) is not None:
+            observe(attempts)
         target = self.channel.subject("MSG.FETCH", mail_address)
 
         async def attempt() -> Leased:

@@ -18,6 +18,7 @@ import secrets
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
+from copy import copy
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -41,6 +42,7 @@ from mq9.client.data.values import encode_with_files, is_file
 from mq9.client.data.wire import SendOptions, json_body, reply_fields, send_headers, subject
 from mq9.client.requests.agent_addresses import finds_agent
 from mq9.client.runtime.background import running_loop
+from mq9.client.transport.retry import NO_LIMIT, CallLimit, Repeat, once
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import OBJECT_BYTES_MAX
 from mq9.errors import Mq9Error, error
@@ -136,6 +138,20 @@ class ObjectStore:
         self._client = client
         self._connection = client.channel.connection
         self.urls: list[str] = self._connection.urls
+        self._repeat: Repeat = once
+        self._limit = NO_LIMIT
+
+    def repeating(self, repeat: Repeat) -> ObjectStore:
+        """Return a view of this store that sends each request through `repeat`."""
+        view = copy(self)
+        view._repeat = repeat  # noqa: SLF001  # It is of this class.
+        return view
+
+    def within(self, limit: CallLimit) -> ObjectStore:
+        """Return a view of this store whose requests belong to a call with this limit."""
+        view = copy(self)
+        view._limit = limit  # noqa: SLF001  # It is of this class.
+        return view
 
     @property
     def payload_max(self) -> int:
@@ -183,7 +199,9 @@ class ObjectStore:
         Returns its address, and the route id that leads the message to the same agent.
         """
         route_id = options.get("msg_id") or self._client.next_id()
-        routing = await self._client.channel.route(capability, options, timeout_s, route_id)
+        routing = await self._repeat(
+            partial(self._client.channel.route, capability, options, timeout_s, route_id)
+        )
         return routing.mail_address, route_id
 
     def _checked_headers(self, options: SendOptions) -> dict[str, str]:
@@ -308,14 +326,10 @@ class ObjectStore:
         """Store one part, and wait until it is durable. `for_task` is the task that needs it."""
         if for_task:
             headers = {**headers, FOR_TASK: for_task}
+        if timeout_s is None:
+            timeout_s = self._timeout_s
         try:
-            await _put(
-                self._client,
-                mail_address,
-                part,
-                headers,
-                self._timeout_s if timeout_s is None else timeout_s,
-            )
+            await self._repeat(partial(_put, self._client, mail_address, part, headers, timeout_s))
         except Mq9Error as failure:
             if failure.code != "UNKNOWN_COMMAND":
                 raise
@@ -339,9 +353,11 @@ class ObjectStore:
 
     async def _get_part(self, reference: Reference, number: int) -> bytes:
         client, body = self._client, json_body({"id": reference.id, "part": number})
-        attempts = client.channel.attempts(self._timeout_s)
-        reply = await client.channel.connection.call(
-            attempts, subject("OBJECT.GET", reference.mailbox), body, reply_fields
+        target = subject("OBJECT.GET", reference.mailbox)
+        reply = await self._repeat(
+            lambda: client.channel.connection.call(
+                client.channel.attempts(self._timeout_s), target, body, reply_fields
+            )
         )
         try:
             return base64.b64decode(reply["data"], validate=True)
@@ -352,7 +368,7 @@ class ObjectStore:
 
     @property
     def _timeout_s(self) -> float:
-        return max(self._client.timeout_s, PART_TIMEOUT_S)
+        return self._limit.reply_timeout_s(max(self._client.timeout_s, PART_TIMEOUT_S))
 
 
 @finds_agent

@@ -567,6 +567,8 @@ class Run:
     async def begin_new_work(self) -> None:
         """Wait until new work may begin. This never returns if the run may do nothing new."""
         await (self.waits.halt() if self.is_collecting else self.waits.enter())
+        if self.link.cut_off_by is not None:
+            raise self.link.cut_off_by.with_traceback(None)
         self.has_new_work = True
 
     # --- Rows -------------------------------------------------------------------------------------

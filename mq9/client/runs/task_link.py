@@ -4,7 +4,8 @@ A request that changes the task has the fencing token of the current lease, so a
 lost the message changes nothing. The values of a sealed task are sealed here.
 
 While the broker is not available, all methods wait and retry. They give up only when the lease of
-the message has ended.
+the message has ended. That also ends the attempt, because a function would take the error for the
+outcome of its call, and could do in another way what the call has done already.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import asyncio
 import io
 import logging
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, TypeGuard, TypeVar
@@ -29,7 +30,7 @@ from mq9.client.data.sealing import Head, new_head, new_id
 from mq9.client.data.values import JSON
 from mq9.client.replay.matching import Call
 from mq9.client.requests.commands import CommandClient
-from mq9.client.requests.objects import read_file
+from mq9.client.requests.objects import ObjectStore, read_file
 from mq9.client.runs.live_output import BATCH_S
 from mq9.client.runs.unawaited import UnawaitedCalls
 from mq9.client.tasks.status import RetryLater
@@ -64,6 +65,8 @@ class WorkerState:
     is_draining: Callable[[], bool] = bool  # The worker takes no more messages.
     drain_left_s: Callable[[], float] = float  # How long a draining worker can continue.
     is_stopping: Callable[[], bool] = bool  # The worker has cancelled its functions.
+    # Cancels the function of a run that cannot reach its task any more.
+    stop_run: Callable[[TaskLink, Mq9Error], None] | None = None
     # A simulation uses this to compare what its runs receive.
     on_outcome: Callable[[Call], None] | None = None
 
@@ -107,6 +110,11 @@ class TaskLink:
         self.is_delivery_paused = False  # The latest reply has reported a pause of the mailbox.
         self.has_ended = False  # The function has ended.
         self.stopped_by: Mq9Error | None = None
+        # A request has failed because the lease or the client has ended, so no work may begin.
+        self.cut_off_by: Mq9Error | None = None
+        self._generation = client.generation
+        self._has_met_outage = False
+        self.ends_itself = False  # The function has reported the end of its task, or is doing so.
         self.final_errors: tuple[Exception, ...] = ()  # The next attempt would get these too.
         self.unawaited = UnawaitedCalls()
 
@@ -269,6 +277,11 @@ class TaskLink:
 
     # --- Objects ----------------------------------------------------------------------------------
 
+    @property
+    def objects(self) -> ObjectStore:
+        """The store for the files of this run, whose transfers wait out an outage."""
+        return self.client.objects.repeating(self.outlast)
+
     async def upload(self, source: Any, kind: str, *, is_sealed: bool) -> Reference:
         """Store a file as an object of the mailbox."""
         async with read_file(source) as reader:
@@ -283,9 +296,7 @@ class TaskLink:
     async def download_json(self, reference: Any) -> Any:
         """Return the value that `upload_json` has stored, given its reference in a reply."""
         parsed = read_reference(msgspec.json.encode(reference))
-        content = await self.repeat(
-            lambda _: Content(Download(self.client.objects, parsed)).load("save less")
-        )
+        content = await Content(Download(self.objects, parsed)).load("save less")
         return exact_json.decode(content)
 
     def put_part(self, part: bytes, headers: dict[str, str]) -> Coroutine[Any, Any, None]:
@@ -355,11 +366,15 @@ class TaskLink:
         while True:
             lease = self.lease()
             if lease is None:
-                raise self.stopped_by or error("DELIVERY_LOST", msg_id=self.current.msg_id)
+                raise self._lost_lease()
             try:
                 return await request(lease)
             except (DeliveryLost, TaskEnded) as failure:
                 self.stopped_by = failure
+                await self._cut_off(failure)
+                raise
+            except Closed as failure:
+                await self._cut_off(failure)
                 raise
             except Mq9Error as failure:
                 # A rate limit must not fail the task.
@@ -368,9 +383,11 @@ class TaskLink:
                     continue
                 can_wait = (self.has_ended or waits_for_space) and self.loop.time() < end_s
                 is_temporary = isinstance(failure, UnavailableError) or can_wait
-                if isinstance(failure, Closed | RequestError) or not is_temporary:
+                if isinstance(failure, RequestError) or not is_temporary:
                     raise
-                if not isinstance(failure, UnavailableError):
+                if isinstance(failure, UnavailableError):
+                    self._has_met_outage = True
+                else:
                     log.warning(
                         "cannot store the result for message %d: %s; retrying",
                         self.current.msg_id,
@@ -378,6 +395,52 @@ class TaskLink:
                     )
             pauses_s = pauses_s or backoff_s()
             await asyncio.sleep(next(pauses_s))
+
+    async def outlast(self, request: Callable[[], Awaitable[Result]]) -> Result:
+        """Repeat a request about a subtask or a file while the broker is unavailable.
+
+        Unlike in `repeat`, TASK_ENDED concerns another task. After the attempt, the program can
+        still have the subtask or the file, and then gets the errors of an ordinary caller.
+        """
+        if self.has_ended and self.lease() is None:
+            return await request()
+        pauses_s = backoff_s()
+        while True:
+            try:
+                return await request()
+            except Closed as failure:
+                await self._cut_off(failure)
+                raise
+            except UnavailableError as failure:
+                self._has_met_outage = True
+                if self.lease() is None:
+                    raise self._lost_lease() from failure
+            await asyncio.sleep(next(pauses_s))
+
+    def _lost_lease(self) -> Mq9Error:
+        """Return the error for a request after the end of the lease."""
+        failure = self.stopped_by or error("DELIVERY_LOST", msg_id=self.current.msg_id)
+        if not self._is_cancellation(failure):
+            self.cut_off_by = failure
+        return failure
+
+    def _is_cancellation(self, failure: Mq9Error) -> bool:
+        """Whether the task has ended in this run, whose function may still clean up in steps.
+
+        During an outage, another worker can have finished the task instead.
+        """
+        has_reconnected = self.client.generation != self._generation
+        return isinstance(failure, TaskEnded) and not (has_reconnected or self._has_met_outage)
+
+    async def _cut_off(self, failure: Mq9Error) -> None:
+        """Cancel the function before it gets this error. A thread gets it, but begins no step."""
+        if self._is_cancellation(failure):
+            return
+        self.cut_off_by = failure
+        is_on_loop = asyncio.get_running_loop() is self.loop
+        if self.worker.stop_run is not None and is_on_loop and not self.ends_itself:
+            self.worker.stop_run(self, failure)
+            await asyncio.sleep(0)  # If the function has sent the request, it is cancelled here.
 
 
 class _OwnCall(msgspec.Struct):

@@ -11,7 +11,7 @@ import msgspec
 from mq9.client.data.times import Duration, Moment, moment_s
 from mq9.client.tasks.task_records import Answered
 from mq9.common.config.limits import DELAY_S_MAX
-from mq9.errors import Mq9Error
+from mq9.errors import Mq9Error, reduced
 from mq9.protocol import task_states
 from mq9.protocol.routing import Routing
 from mq9.protocol.usage import Usage
@@ -66,6 +66,9 @@ class RetryLater(Exception):
         self.delay_s = delay_s
         self.reason = str(reason)
         super().__init__(self.reason or f"again in {delay_s:g} s")
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return reduced(self)
 
 
 class TaskEvent(msgspec.Struct, frozen=True):

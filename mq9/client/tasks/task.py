@@ -67,6 +67,7 @@ from mq9.client.tasks.task_records import (
     check_name,
     step_from,
 )
+from mq9.client.transport.retry import NO_LIMIT, CallLimit
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import TOKEN_TTL_S
 from mq9.common.files import exact_json
@@ -138,7 +139,7 @@ class Task:
         if status.waiting_code != "paused" or status.pause is not None:
             return msgspec.structs.replace(status, result=exact_json.for_program(status.result))
         # Of a private mailbox, only the owner gets the details of a pause.
-        await open_with_key(self._client, self.reader.address)
+        await self._open_with_key()
         reply = await self.reader.get_at(self._managed_address(), limit=0, why=True)
         return self.reader.status(reply)
 
@@ -159,7 +160,7 @@ class Task:
     async def attempts(self) -> list[Attempt]:
         """Return the latest runs of the function, with their workers and tracebacks."""
         # Of a private mailbox, only the owner gets workers and tracebacks.
-        await open_with_key(self._client, self.reader.address)
+        await self._open_with_key()
         reply = await self.reader.get(limit=0, details=True)
         return msgspec.convert(reply.get("attempts") or [], list[Attempt])
 
@@ -168,9 +169,7 @@ class Task:
         await self._locate()
         nodes, after = [], None
         while True:
-            reply = await self._client.command(
-                "TASK.TREE", self.reader.address, self.reader.name, fields={"after": after}
-            )
+            reply = await self.reader.command("TASK.TREE", {"after": after})
             for fields in reply["tasks"]:
                 name, question = fields.get("task"), fields.get("question")
                 fields["id"] = f"{fields['mail_address']}/{name}" if name else ""
@@ -186,13 +185,11 @@ class Task:
         """
         await self._locate()
         # Of a private mailbox, only the owner gets results.
-        await open_with_key(self._client, self.reader.address)
+        await self._open_with_key()
         steps: list[Step] = []
         while True:
             fields = {"after": after, "values": True}
-            reply = await self._client.command(
-                "TASK.STEPS", self.reader.address, self.reader.name, fields=fields
-            )
+            reply = await self.reader.command("TASK.STEPS", fields)
             steps += [
                 step_from(each) for each in reply.get("steps") or () if each["kind"] != "calls"
             ]
@@ -222,7 +219,8 @@ class Task:
         return await self._result(timeout_s, convert)
 
     async def _result(self, timeout_s: float | None, convert: Callable[[Any], Any]) -> Any:
-        return convert(await self.reader.result_of(*await self.reader.completed(timeout_s)))
+        limit = CallLimit(timeout_s)
+        return convert(await self.reader.result_of(*await self.reader.completed(timeout_s), limit))
 
     async def open_result(self, *, timeout_s: float | None = None) -> Content:
         """Wait as `result` does, and return the result as a stream.
@@ -230,8 +228,11 @@ class Task:
         The stream has the bytes of a file, a text in UTF-8, or else JSON.
         """
         status, _ = await self.reader.completed(timeout_s)
+        return self._content(status, NO_LIMIT)
+
+    def _content(self, status: TaskStatus, limit: CallLimit) -> Content:
         if status.result_object:
-            return Content(self.reader.download(status))
+            return Content(self.reader.download(status, limit))
         if isinstance(status.result, str):
             return Content(status.result.encode())
         return Content(exact_json.encode(status.result))
@@ -240,7 +241,9 @@ class Task:
         self, path: str | os.PathLike[str], *, timeout_s: float | None = None
     ) -> None:
         """Write what `open_result` returns to a file, which appears only when it is complete."""
-        await (await self.open_result(timeout_s=timeout_s)).asave(path)
+        limit = CallLimit(timeout_s)
+        status, _ = await self.reader.completed(timeout_s)
+        await self._content(status, limit).asave(path)
 
     async def events(self, *, after: int = 0, follow: bool = True) -> AsyncIterator[TaskEvent]:
         """Yield the past events of the task and, with `follow`, new ones until it has ended.
@@ -363,11 +366,16 @@ class Task:
         headers = {
             "mq9-task": status.get("task", self.reader.name),
             "mq9-if-generation": str(generation),
+            "mq9-msg-id": self._client.next_id(),  # A parent repeats the request after an outage.
         }
         if on_behalf_of:
             headers["mq9-on-behalf-of"] = on_behalf_of
         try:
-            await self._client.post(self.reader.address, payload, options, headers, None, head)
+            await self.reader.request(
+                lambda: self._client.post(
+                    self.reader.address, payload, options, headers, None, head
+                )
+            )
         except (TaskChanged, TaskEnded):
             return False
         return True
@@ -434,13 +442,7 @@ class Task:
             head = msgspec.structs.replace(head, type="json")
             fields["answer"] = self._client.sealer.seal_value(asker.agent, head, json)
         try:
-            await self._client.command(
-                "TASK.ANSWER",
-                self.reader.address,
-                self.reader.name,
-                fields=fields,
-                msg_id=self._client.next_id(),
-            )
+            await self.reader.command("TASK.ANSWER", fields, msg_id=self._client.next_id())
         except (TaskChanged, TaskEnded):
             return False
         return True
@@ -456,9 +458,7 @@ class Task:
         msg_id = msg_id or self._client.next_id()
         await self._locate()
         try:
-            await self._client.command(
-                "TASK.SIGNAL", self.reader.address, self.reader.name, fields=fields, msg_id=msg_id
-            )
+            await self.reader.command("TASK.SIGNAL", fields, msg_id=msg_id)
         except TaskEnded:
             return False
         return True
@@ -484,17 +484,13 @@ class Task:
             from_step = self._stored_name(from_step)
         if input is not UNSET:
             arguments = {"from_step": from_step, "keep_steps": keep_steps}
-            await send_correction(self.reader, input, arguments)
+            await self.reader.request(partial(send_correction, self.reader, input, arguments))
             return
         if keep_steps:
             raise error("INVALID_REQUEST", reason="`keep_steps` needs a new `input`")
         await self._locate()
-        await self._client.command(
-            "TASK.RETRY",
-            self.reader.address,
-            self.reader.name,
-            fields={"from_step": from_step},
-            msg_id=self._client.next_id(),
+        await self.reader.command(
+            "TASK.RETRY", {"from_step": from_step}, msg_id=self._client.next_id()
         )
 
     async def decide(self, decision: Decision, *, generation: int) -> None:
@@ -505,26 +501,26 @@ class Task:
         showed the pause: this raises TaskChanged if the task has continued or paused again since.
         """
         await self._locate()
-        await open_with_key(self._client, self.reader.address)  # An agent's mailbox is private.
-        await self._client.command(
+        await self._open_with_key()  # An agent's mailbox is private.
+        await self.reader.command(
             "TASK.DECIDE",
-            self._managed_address(),
-            self.reader.name,
-            fields={"decision": decision, "if_generation": generation},
+            {"decision": decision, "if_generation": generation},
             msg_id=self._client.next_id(),
+            address=self._managed_address(),
         )
 
     async def resume(self) -> bool:
         """Let all worker versions try a paused task again. Returns False if it is not paused."""
         await self._locate()
-        reply = await self._client.command(
-            "TASK.RESUME", self.reader.address, self.reader.name, fields={}
-        )
+        reply = await self.reader.command("TASK.RESUME", {})
         return bool(reply.get("resumed"))
 
     def _locate(self) -> Awaitable[object]:
         """Update `reader.address`, because the broker may have moved the task to another agent."""
         return self.reader.get(limit=0)
+
+    def _open_with_key(self) -> Awaitable[bool]:
+        return self.reader.request(partial(open_with_key, self._client, self.reader.address))
 
     def _stored_name(self, name: str) -> str:
         return stored_name(self.reader.seal.id if self.reader.seal is not None else "", name)
@@ -548,9 +544,7 @@ class Task:
             "may_answer": may_answer,
             "typed": typed or None,
         }
-        reply = await self._client.command(
-            "TASK.TOKEN", self.reader.address, self.reader.name, fields=fields
-        )
+        reply = await self.reader.command("TASK.TOKEN", fields)
         return str(reply["token"])
 
     async def cancel(self, reason: str = "") -> None:
@@ -559,12 +553,7 @@ class Task:
         Its worker stops within a second. Raises TaskEnded if it has ended otherwise.
         """
         await self._locate()
-        await self._client.command(
-            "TASK.CANCEL",
-            self.reader.address,
-            self.reader.name,
-            fields={"reason": short_reason(str(reason)) or None},
-        )
+        await self.reader.command("TASK.CANCEL", {"reason": short_reason(str(reason)) or None})
 
     async def delete(self) -> None:
         """Delete a task that has ended, with all its data.
@@ -574,9 +563,7 @@ class Task:
         """
         await self._locate()
         address = self._managed_address()
-        await self._client.command(
-            "TASK.DELETE", address, self.reader.name, fields={}, msg_id=self._client.next_id()
-        )
+        await self.reader.command("TASK.DELETE", {}, msg_id=self._client.next_id(), address=address)
 
     def _managed_address(self) -> str:
         """Return the task's current address, with the owner token if the program named it."""
@@ -590,9 +577,7 @@ class Task:
 
         Raises TaskChanged if the task is not delayed any more, and TaskEnded.
         """
-        reply = await self._client.command(
-            "TASK.MOVE", self.reader.address, self.reader.name, fields=due_fields(delay_s, at)
-        )
+        reply = await self.reader.command("TASK.MOVE", due_fields(delay_s, at))
         return int(reply["due_ms"])
 
 

@@ -16,6 +16,7 @@ import contextlib
 import logging
 import math
 from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from itertools import islice
 from typing import Any, Final
@@ -37,8 +38,9 @@ from mq9.client.data.wire import (
 from mq9.client.requests.commands import CommandClient, EncodedMessage
 from mq9.client.requests.objects import all_results
 from mq9.client.tasks.task import WAIT_S, Task, TaskFailed, follow, split_id
+from mq9.client.transport.retry import GRACE_S, NO_LIMIT, CallLimit
 from mq9.common.config.bounds import internal_bound
-from mq9.errors import Mq9Error, RequestTimeout, TaskEnded, error
+from mq9.errors import Mq9Error, RequestTimeout, TaskEnded, UnavailableError, error
 from mq9.protocol.address import public_address
 from mq9.protocol.reason import short_reason
 from mq9.protocol.routing import ROUTE_ID
@@ -53,6 +55,7 @@ BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
 # A value with one of these attributes is one payload: a loop over a dict, a table or a pydantic
 # model would return its fields.
 _RECORD_ATTRIBUTES: Final = ("keys", "model_dump")
+_cancellations: Final[set[asyncio.Task[None]]] = set()  # asyncio keeps no reference to a task.
 
 
 class TaskGroupStatus(msgspec.Struct, frozen=True):
@@ -131,9 +134,13 @@ class TaskGroup:
         """
         results: dict[int | None, Any] = {}
         count = 0
+        limit = CallLimit(timeout_s)
+        deadline: AbstractAsyncContextManager[None] = contextlib.nullcontext()
+        if timeout_s is not None:
+            deadline = self._client.channel.attempts(limit.left_s + GRACE_S).until_deadline()
         try:
-            async with asyncio.timeout(timeout_s):
-                async for tasks, group_size in self._pages():
+            async with deadline:
+                async for tasks, group_size in self._pages(limit):
                     count = group_size
                     values = await all_results(map(_result, tasks))
                     for task, value in zip(tasks, values, strict=True):
@@ -153,11 +160,14 @@ class TaskGroup:
         fields = {"reason": short_reason(str(reason)) or None}
         await self._client.command("TASKGROUP.CANCEL", self._address, self._group, fields=fields)
 
-    async def _pages(self) -> AsyncIterator[tuple[list[Task], int]]:
-        """Yield pages of tasks in the order of their ends, each with the size of the group."""
+    async def _pages(self, limit: CallLimit = NO_LIMIT) -> AsyncIterator[tuple[list[Task], int]]:
+        """Yield pages of tasks in the order of their ends, each with the size of the group.
+
+        Raises TimeoutError if no further task has ended within the limit.
+        """
         after, is_question_logged = 0, False
         while True:
-            reply = await self._page(WAIT_S, after=after)
+            reply = await self._page(min(WAIT_S, limit.left_s), after=after)
             if reply.get("questions") and not (reply["tasks"] or is_question_logged):
                 log.warning(
                     "a task of the group %s waits for an answer: use `questions`, or `mq9 task "
@@ -172,6 +182,8 @@ class TaskGroup:
             )
             if reply["ended"] and (not reply["tasks"] or after >= reply["sent"]):
                 return
+            if not (reply["tasks"] or limit.left_s):
+                raise TimeoutError
 
     async def _page(self, wait_s: float, **position: int) -> dict[str, Any]:
         getting = partial(
@@ -244,19 +256,29 @@ class GroupSender:
             seal = f".{client.sealer.recipient(self._seal_for).id}.{self._sealed_id}"
         group = TaskGroup(client, f"{public_address(self._destination)}/{reply['group']}{seal}")
         if reply.get("duplicate"):
-            status = await group.status()
-            if status.canceled or status.sent == status.count:
+            status = await client.command(
+                "TASKGROUP.GET",
+                self._destination,
+                reply["group"],
+                fields={"limit": 0},
+                timeout_s=timeout_s,
+            )
+            if status.get("canceled") or status.get("sent", 0) == status["count"]:
                 return group
         try:
             for batch in self._batches():
                 await all_results(self._send(reply["group"], index, timeout_s) for index in batch)
         except TaskEnded:  # Somebody has canceled the group.
             return group
-        except Mq9Error:
+        except Mq9Error as failure:
             # Without a `msg_id`, no program could get the results of the tasks that were sent.
             if not self._msg_id:
-                with contextlib.suppress(Mq9Error):
-                    await group.cancel("not all tasks of the group could be sent")
+                # In an outage, the request goes on without holding the caller past its deadline.
+                canceling = asyncio.create_task(_cancel_incomplete(group))
+                _cancellations.add(canceling)
+                canceling.add_done_callback(_cancellations.discard)
+                is_outage = isinstance(failure, UnavailableError) and timeout_s is not None
+                await asyncio.wait([canceling], timeout=GRACE_S if is_outage else None)
             raise
         return group
 
@@ -296,6 +318,11 @@ class GroupSender:
             await client.channel.connection.call(
                 client.channel.attempts(timeout_s), target, raw, reply_fields, headers
             )
+
+
+async def _cancel_incomplete(group: TaskGroup) -> None:
+    with contextlib.suppress(Mq9Error):
+        await group.cancel("not all tasks of the group could be sent")
 
 
 def payload_list(payloads: object) -> list[Payload]:

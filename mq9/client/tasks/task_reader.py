@@ -11,10 +11,10 @@ import asyncio
 import logging
 import math
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -25,6 +25,7 @@ from mq9.client.data.sealing import SEALED, TaskSeal, header, is_sealed_value
 from mq9.client.data.values import TEXT, decode_payload
 from mq9.client.data.wire import message_payload
 from mq9.client.requests.commands import CommandClient
+from mq9.client.requests.objects import ObjectStore
 from mq9.client.tasks.status import (
     ENDED,
     TaskEvent,
@@ -33,7 +34,7 @@ from mq9.client.tasks.status import (
     task_status,
 )
 from mq9.client.tasks.task_records import SEALED_REFUSAL, Part, Question
-from mq9.client.transport.retry import Closed
+from mq9.client.transport.retry import NO_LIMIT, CallLimit, Closed
 from mq9.common.files import exact_json
 from mq9.errors import Mq9Error, RequestTimeout, UnavailableError, error
 from mq9.protocol import labels
@@ -49,14 +50,16 @@ match_own_question: Final = re.compile(r"(?:0{16})?\.([1-9][0-9]{0,15})").fullma
 # A sealed id names the task, the key of its agent, and its first message.
 _match_sealed_id: Final = re.compile(r"([^.]+)\.([0-9a-f]{16})\.([0-9a-f]{32})").fullmatch
 
+Result = TypeVar("Result")
+
 
 class TaskReader:
     """Requests the state of one task, and decodes and decrypts the replies.
 
     It follows the task to another agent.
 
-    Tools use it for the fields that `Task` does not return, and durable execution replaces its
-    `completed`.
+    Tools use it for the fields that `Task` does not return. For a subtask, durable execution
+    replaces `completed`, and the methods that decide what an outage does.
     """
 
     def __init__(self, client: CommandClient, id: str) -> None:  # noqa: A002
@@ -71,6 +74,25 @@ class TaskReader:
         # The sealed questions of subtasks by their ids: what an answer must be sealed for.
         self.askers: dict[str, TaskSeal] = {}
 
+    def request(self, send: Callable[[], Awaitable[Result]]) -> Awaitable[Result]:
+        """Send a request about the task. Every request of a `Task` passes this method."""
+        return send()
+
+    def objects(self, limit: CallLimit = NO_LIMIT) -> ObjectStore:
+        """Return the store from which a call with this limit downloads the result."""
+        return self.client.objects if limit.timeout_s is None else self.client.objects.within(limit)
+
+    def reply_timeout_s(self, limit: CallLimit, wait_s: float) -> float:
+        """Return how long the reply to a long poll may take after its wait."""
+        return limit.reply_timeout_s(self.client.timeout_s, wait_s)
+
+    def command(
+        self, name: str, fields: Mapping[str, object], *, address: str = "", msg_id: str = ""
+    ) -> Awaitable[dict[str, Any]]:
+        """Send a command about the task, by default to the mailbox that had it last."""
+        arguments = name, address or self.address, self.name
+        return self.request(partial(self.client.command, *arguments, fields=fields, msg_id=msg_id))
+
     async def get(self, **fields: int) -> dict[str, Any]:
         """Send TASK.GET to the agent that has the task now, and return the reply."""
         while "moved_to" in (reply := await self.get_at(self.address, **fields)):
@@ -79,11 +101,22 @@ class TaskReader:
 
     async def get_at(self, address: str, **fields: int) -> dict[str, Any]:
         """Send TASK.GET to one mailbox, without following a move."""
+        return await self.request(partial(self._get, address, fields))
+
+    async def _get(
+        self, address: str, fields: dict[str, int], timeout_s: float | None = None
+    ) -> dict[str, Any]:
         wait_s = fields.get("max_wait_ms", 0) / 1000
         with exact_json.keeping_all_digits():  # A declared type may need them.
             return await self.client.command(
-                "TASK.GET", address, self.name, fields=fields, wait_s=wait_s
+                "TASK.GET", address, self.name, fields=fields, wait_s=wait_s, timeout_s=timeout_s
             )
+
+    def _wait_once(self, limit: CallLimit) -> Awaitable[dict[str, Any]]:
+        """Send one long poll for the end of the task."""
+        wait_s = min(WAIT_S, limit.left_s)
+        fields = {"after": GENERATION_MAX, "limit": 0, "max_wait_ms": round(wait_s * 1000)}
+        return self._get(self.address, fields, self.reply_timeout_s(limit, wait_s))
 
     def status(self, fields: dict[str, Any]) -> TaskStatus:
         """Decode the status in a reply, which this modifies. Raises NOT_SEALED.
@@ -174,15 +207,13 @@ class TaskReader:
 
     async def completed(self, timeout_s: float | None) -> tuple[TaskStatus, bool]:
         """Wait for the result. Returns the last status, and whether the result contains files."""
-        end_s = math.inf if timeout_s is None else _now_s() + timeout_s
+        limit = CallLimit(timeout_s)
         is_question_logged = False
         while True:
-            wait_s = WAIT_S if timeout_s is None else max(0.0, min(WAIT_S, end_s - _now_s()))
-            fields = {"after": GENERATION_MAX, "limit": 0, "max_wait_ms": round(wait_s * 1000)}
             try:
-                reply = await self.get_at(self.address, **fields)
+                reply = await self.request(partial(self._wait_once, limit))
             except UnavailableError as failure:
-                _check_retry(failure, end_s, f"task {self.id}")
+                _check_retry(failure, _now_s() + limit.left_s, f"task {self.id}")
                 continue
             if "moved_to" in reply:
                 self.address = reply["moved_to"]
@@ -190,7 +221,7 @@ class TaskReader:
             if reply["state"] in ENDED:
                 return self.outcome(reply)
             status = self.status(reply)
-            if _now_s() >= end_s:
+            if not limit.left_s:
                 text = f"no result after {timeout_s:g} s: the task is {status.state}"
                 why = await self._why() or status.reason
                 raise RequestTimeout("TIMEOUT", f"{text}; {why}" if why else text, status=409)
@@ -208,17 +239,21 @@ class TaskReader:
             raise TaskFailed(status.reason, state=status.state)
         return status, bool(reply.get("result_files"))
 
-    async def result_of(self, status: TaskStatus, has_files: bool) -> Any:
+    async def result_of(
+        self, status: TaskStatus, has_files: bool, limit: CallLimit = NO_LIMIT
+    ) -> Any:
         """Return the value of the result that `completed` has reported."""
-        value = await self._load(self.download(status)) if status.result_object else status.result
+        value = status.result
+        if status.result_object:
+            value = await self._load(self.download(status, limit))
         if not has_files:
             return value
         name_cluster(value, cluster_of(self.address))
-        return with_files(value, self.client.objects)
+        return with_files(value, self.objects())
 
-    def download(self, status: TaskStatus) -> Download:
+    def download(self, status: TaskStatus, limit: CallLimit = NO_LIMIT) -> Download:
         """Return the download for a result that is an object."""
-        return Download(self.client.objects, read_reference(msgspec.json.encode(status.result)))
+        return Download(self.objects(limit), read_reference(msgspec.json.encode(status.result)))
 
     def follow(
         self, get: Callable[[], Awaitable[dict[str, Any]]], end_s: float
@@ -242,7 +277,7 @@ class TaskReader:
             getting = partial(
                 self.client.command, "TASK.STREAM", address, self.name, fields=fields, wait_s=WAIT_S
             )
-            reply = await self.follow(getting, math.inf)
+            reply = await self.follow(partial(self.request, getting), math.inf)
             for item in reply.get("parts") or ():
                 if item["kind"] != "question":
                     part = self._part(item)

@@ -417,14 +417,15 @@ class Connection:
         self.check_open()
         if self.exchange.link is not None and not self._waiting_for_link:
             return
-        attempts.set_blocked(self._why_not_connected())
+        attempts.set_blocked(self.why_not_connected())
         try:
             await self._wait_in_line()
         finally:  # at the deadline, the caller gets the latest cause
-            attempts.set_blocked(self._why_not_connected())
+            attempts.set_blocked(self.why_not_connected())
         attempts.set_blocked("")
 
-    def _why_not_connected(self) -> str:
+    def why_not_connected(self) -> str:
+        """Return the reason for an UNAVAILABLE while there is no link."""
         cause = self.monitor.health.last_error
         return f"not connected to {self.dialer.where}" + (f" ({cause})" if cause else "")
 

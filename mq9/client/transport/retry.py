@@ -19,10 +19,12 @@ cannot know the effect of an earlier attempt.
 from __future__ import annotations
 
 import asyncio
+import math
 import random
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from mq9.client.transport.monitoring.congestion import Congestion
 from mq9.common.base.backoff import next_pause
@@ -35,6 +37,9 @@ PAUSE_MAX_S = 2.0
 MODEL_PATIENCE = 4
 # A retry begins only if its reply has a tenth of the timeout or this time, whichever is less.
 REPLY_TIME_S_MAX = 1.0
+# After the limit of a call that waits, such as `result`, a reply still has this long. It is enough
+# to notice a congested link, which then moves the deadline.
+GRACE_S = 1.5
 
 Result = TypeVar("Result")
 
@@ -53,6 +58,15 @@ class Closed(UnavailableError):
     retryable = False
 
 
+# Gets a function that sends a request, and decides how often to call it.
+Repeat = Callable[[Callable[[], Awaitable[Any]]], Awaitable[Any]]
+
+
+def once(request: Callable[[], Awaitable[Result]]) -> Awaitable[Result]:
+    """The `Repeat` of an ordinary caller, who gets an outage as an error."""
+    return request()
+
+
 def backoff_s(uniform: Callable[[float, float], float] = random.uniform) -> Iterator[float]:
     """Yield the pauses between attempts, in seconds.
 
@@ -62,6 +76,28 @@ def backoff_s(uniform: Callable[[float, float], float] = random.uniform) -> Iter
     while True:
         yield uniform(step / 10, step)
         step = next_pause(step, PAUSE_FIRST_S, PAUSE_MAX_S)
+
+
+class CallLimit:
+    """The `timeout_s` of a call that waits for something, and sends several requests meanwhile.
+
+    Their usual deadlines would let a silent broker hold the call long after its limit.
+    """
+
+    def __init__(self, timeout_s: float | None) -> None:
+        self.timeout_s = timeout_s
+        self._end_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
+
+    @property
+    def left_s(self) -> float:
+        return max(0.0, self._end_s - time.monotonic())
+
+    def reply_timeout_s(self, usual_s: float, wait_s: float = 0.0) -> float:
+        """Return how long a reply may take, after its request has waited `wait_s` at the broker."""
+        return min(usual_s, max(0.0, self.left_s - wait_s) + GRACE_S)
+
+
+NO_LIMIT: Final = CallLimit(None)
 
 
 class Attempts:
@@ -80,6 +116,7 @@ class Attempts:
     has_failed = False  # so the next attempt is a retry
     # The fields of a long poll, from which each retry makes a payload with the rest of the wait.
     wait_fields: Mapping[str, Any] | None = None
+    refusal: UnavailableError | None = None  # the broker's reply to the latest failed attempt
     _blocked_by = ""
     _last_failure: UnavailableError | None = None
 
@@ -99,7 +136,7 @@ class Attempts:
         return self.deadline_s
 
     @asynccontextmanager
-    async def _until_deadline(self) -> AsyncIterator[None]:
+    async def until_deadline(self) -> AsyncIterator[None]:
         """Limit a block as `asyncio.timeout_at` does, but with a deadline that can move."""
         loop = asyncio.get_running_loop()
         timer: asyncio.TimerHandle
@@ -144,7 +181,7 @@ class Attempts:
         """
         pauses_s = backoff_s()
         try:
-            async with self._until_deadline():
+            async with self.until_deadline():
                 while True:
                     if self._last_failure is not None:
                         await self._pause(next(pauses_s))
@@ -171,6 +208,7 @@ class Attempts:
         if isinstance(failure, self.final):
             raise failure
         self._last_failure = failure
+        self.refusal = None if isinstance(failure, ResponseLost) else failure
         self.has_failed = True
         # Earlier releases have no code for a reply that was lost between two brokers.
         is_lost_by_broker = "it is not known whether" in failure.text

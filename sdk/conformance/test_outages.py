@@ -1,0 +1,194 @@
+"""What a function and a caller see while the broker is silent or unreachable."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mq9
+from mq9.testing.server import MemoryServer
+from sdk.conformance.broker import scripted_broker
+from sdk.conformance.driver import DEADLINE_S, Driver, DriverError
+from sdk.conformance.stepping import clocked, new_box, run_step
+from tests.client.proxy import Proxy
+from tests.support.nats_server import NatsServer
+
+pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(90, func_only=True)]
+__all__ = ["clocked"]  # a fixture
+
+TIMEOUT_S = 0.5  # of a worker's client; an outage lasts for more than two of them
+PATIENT_S = 600  # A call with this deadline would outlast the driver's.
+
+
+class Outage(Proxy):
+    """Makes the broker unreachable, from a certain request on."""
+
+    async def during(
+        self, request: bytes, call: Any, *, meanwhile: Callable[[], Awaitable[None]] | None = None
+    ) -> Any:
+        """Return the outcome of a call whose `request` meets an outage."""
+        self.has_dropped.clear()
+        self.lose_requests_from = (request,)
+        calling = asyncio.ensure_future(call)
+        await asyncio.wait_for(self.has_dropped.wait(), DEADLINE_S)
+        self.refuse()
+        self.cut()
+        await asyncio.wait([calling], timeout=3 * TIMEOUT_S)
+        if meanwhile is not None:
+            await meanwhile()
+        self.lose_requests = False
+        await self.listen()
+        return await calling
+
+
+@pytest.fixture
+async def outage(clocked: MemoryServer) -> AsyncIterator[Outage]:
+    async with Outage(clocked.port) as proxy:
+        yield proxy
+
+
+@pytest.fixture
+async def direct(clocked: MemoryServer) -> AsyncIterator[mq9.Client]:
+    """A client that the outage does not reach."""
+    async with mq9.connect(clocked.url) as client:
+        yield client
+
+
+async def test_outage_after_a_subtask(outage: Outage, sdk: Driver, direct: mq9.Client) -> None:
+    """S94: a function that resumes after its subtask gets the result, and no error."""
+    client = await sdk.connect(outage.url, timeout_s=TIMEOUT_S)
+    box, card = await new_box(client), await direct.mailbox_create("card")
+    worker, task = await client.work(box), await direct.submit(box, "order")
+    run = await worker.event("run")
+    await run_step(run, "load", 1)
+    assert await run.call("card", "order") is None
+    async with direct.work(card, lambda _: "paid"):
+        run = await worker.event("run")
+    await run.step("load")
+    assert await outage.during(b"TASK.GET.card", run.call("card", "order")) == "paid"
+    await run.finish("done")
+    assert await task.result() == "done"
+
+
+async def test_outage_in_each_call(
+    outage: Outage, sdk: Driver, direct: mq9.Client, tmp_path: Path
+) -> None:
+    """S94: the calls of a run and of its subtask wait until the broker is back."""
+    client = await sdk.connect(outage.url, timeout_s=TIMEOUT_S)
+    box, card = await new_box(client), await direct.mailbox_create("card")
+    worker, task = await client.work(box), await direct.submit(box, "order")
+    run = await worker.event("run")
+    (path := tmp_path / "file").write_bytes(secrets.token_bytes(600_000))
+    assert await outage.during(b"TASK.UPDATE", run_step(run, "load", 1)) == 1
+    child = await outage.during(b"OBJECT.PUT", run.submit("card", path, name="pay"))
+    assert await outage.during(b"TASK.SIGNAL.card", child.signal("go", True))
+    async with direct.work(card, lambda _: "paid"):
+        assert await direct.task(child.id).result() == "paid"
+    assert await outage.during(b"TASK.GET.card", child.result(timeout_s=0.1)) == "paid"
+    await run.finish("done")
+    assert await task.result() == "done"
+
+
+@pytest.mark.parametrize("is_finished", [False, True], ids=["taken", "finished"])
+async def test_lease_ends_in_an_outage(
+    clocked: MemoryServer, outage: Outage, sdk: Driver, direct: mq9.Client, *, is_finished: bool
+) -> None:
+    """S95: a function begins no fallback if another worker has got its task meanwhile."""
+    client = await sdk.connect(outage.url, timeout_s=TIMEOUT_S)
+    box = await new_box(client)
+    await direct.mailbox_create("card")
+    worker = await client.work(box)
+    await direct.submit(box, "order")
+    run = await worker.event("run")
+    await run_step(run, "load", 1)
+
+    async def take_over() -> None:
+        while not (messages := await direct.fetch(box, group_name="default", fence=True)):
+            clocked.advance(60)
+        if is_finished:
+            await direct.ack(box, "default", messages[0].msg_id, fence=messages[0].fence)
+
+    async def pay() -> None:
+        await asyncio.gather(run.submit("card", "order"), return_exceptions=True)
+        await asyncio.gather(run.step("wallet"), return_exceptions=True)
+
+    # These begin only when `during` has prepared the outage.
+    waits = paying, trying, stopping = [
+        asyncio.ensure_future(each) for each in (pay(), run.event("try"), run.event("stopped"))
+    ]
+    try:
+        ending = asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        await outage.during(b"TASK.SUBMIT", ending, meanwhile=take_over)
+        assert paying.done() or stopping.done()
+        await client.health()  # A step that was begun would be announced by now.
+        assert not trying.done()
+    finally:
+        for each in waits:
+            each.cancel()
+        await asyncio.gather(*waits, return_exceptions=True)
+
+
+async def limited_calls(client: Any, box: str, task_id: str, group_id: str) -> list[str]:
+    """Return the error codes of calls with a limit of zero, and with a short one."""
+    task, group = await client.task(task_id), await client.task_group(group_id)
+    calls = []
+    for number, timeout_s in enumerate((0, 1)):
+        calls += [
+            task.result(timeout_s=timeout_s),
+            client.receive(box, group_name=f"g{number}", timeout_s=timeout_s),
+            group.results(timeout_s=timeout_s),
+        ]
+    failures = await asyncio.gather(*calls, return_exceptions=True)
+    assert all(isinstance(each, DriverError) for each in failures), failures
+    return [each.code for each in failures if isinstance(each, DriverError)]
+
+
+async def test_limits_with_a_silent_broker(sdk: Driver, nats_server: NatsServer) -> None:
+    """T12: a call ends soon after its own limit, and not after the deadline of its client."""
+    async with scripted_broker(nats_server) as broker:
+        broker.answer = lambda _: None
+        client = await sdk.connect(nats_server.url, timeout_s=PATIENT_S)
+        assert await limited_calls(client, "box~token", "box/t1", "box/g1") == ["TIMEOUT"] * 6
+
+
+async def test_limits_with_an_unreachable_broker(outage: Outage, sdk: Driver) -> None:
+    """T12: the error says that the client is not connected."""
+    client = await sdk.connect(outage.url, timeout_s=PATIENT_S)
+    outage.refuse()
+    outage.cut()
+    codes = await limited_calls(client, "box~token", "box/t1", "box/g1")
+    assert codes == ["UNAVAILABLE", "UNAVAILABLE", "TIMEOUT"] * 2
+
+
+async def test_limit_of_zero_asks_once(outage: Outage, sdk: Driver, direct: mq9.Client) -> None:
+    """T12: what the broker has already is returned."""
+    client = await sdk.connect(outage.url)
+    jobs, inbox = await new_box(client), await new_box(client)
+    task, group = await client.submit(jobs, 1), await client.submit_many(jobs, [2, 3])
+    async with direct.work(jobs, lambda number: 2 * number):
+        await asyncio.gather(task.result(), group.results())
+    await client.send(inbox, "hello")
+    assert await task.result(timeout_s=0) == 2
+    assert await group.results(timeout_s=0) == [4, 6]
+    assert (await client.receive(inbox, timeout_s=0)).payload == b"hello"
+
+
+async def test_receive_that_gives_up_holds_no_message(tap: Any, sdk: Driver, client: Any) -> None:
+    """T13: the broker gets the FETCH after the call has ended, and another reader gets the message."""
+    box = str((await client.mailbox_create(ttl_s=600, ack_wait_s=PATIENT_S)).address)
+    reader = await sdk.connect(tap.url, timeout_s=PATIENT_S, silence_s=PATIENT_S)
+    with pytest.raises(DriverError, match="TIMEOUT"):
+        await reader.receive(box, timeout_s=0)
+    await client.send(box, "hello")
+    tap.is_passing.clear()
+    with pytest.raises(DriverError, match="TIMEOUT"):
+        await reader.receive(box, timeout_s=0.1)
+    tap.is_passing.set()
+    await tap.until(lambda: tap.requests("ACK"))
+    message = await client.receive(box)
+    assert (message.payload, message.deliveries) == (b"hello", 1)
