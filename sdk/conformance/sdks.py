@@ -153,7 +153,8 @@ EXCEPTIONS: Final[dict[str, dict[str, str]]] = {
         "P5": "the client repeats all requests after an error of the server, also the one that has caused it",
     },
     "go": {
-        "S29": "`Snapshot` is a field, so the client cannot see whether the function has read it, and assumes that it has"
+        "S29": "`Snapshot` is a field, so the client cannot see whether the function has read it, and assumes that it has",
+        "T14": "a limit is the deadline of a context, and an expired context makes no request",
     },
     "js": {
         "P7": "JavaScript has one thread; the result of a function that blocks counts if no other worker has got the message. "

@@ -48,3 +48,12 @@ async def test_rejected_webhooks(client: Any, box: str) -> None:
     assert "my password" not in str(raised.value)
     with pytest.raises(DriverError, match="MAILBOX_NOT_FOUND"):
         await client.webhook_set(box.partition("~")[0], URL)
+
+
+async def test_events_of_a_webhook(client: Any, box: str) -> None:
+    """H1: the record has the events that a program has chosen, and the address of the console."""
+    events, console_url = ["task.question_asked"], "https://mq9.example"
+    await client.webhook_set(box, URL, events=events, console_url=console_url)
+    found = await client.webhook_get(box)
+    assert (found.events, found.console_url) == (events, console_url)
+    assert "events" not in (await client.webhook_set(box, URL)).fields
