@@ -105,15 +105,23 @@ async def test_lease_ends_in_an_outage(
     box = await new_box(client)
     await direct.mailbox_create("card")
     worker = await client.work(box)
-    await direct.submit(box, "order")
+    task = await direct.submit(box, "order")
     run = await worker.event("run")
     await run_step(run, "load", 1)
+    is_taken = asyncio.Event()
+
+    async def hold(_: str) -> None:
+        is_taken.set()
+        await asyncio.Event().wait()
 
     async def take_over() -> None:
-        while not (messages := await direct.fetch(box, group_name="default", fence=True)):
-            clocked.advance(60)
-        if is_finished:
-            await direct.ack(box, "default", messages[0].msg_id, fence=messages[0].fence)
+        if is_finished:  # For this run, that is the same as a result of another worker.
+            await task.cancel()
+            return
+        clocked.advance(60)
+        other = direct.work(box, hold)
+        other.start()
+        await asyncio.wait_for(is_taken.wait(), DEADLINE_S)
 
     async def pay() -> None:
         await asyncio.gather(run.submit("card", "order"), return_exceptions=True)
@@ -133,6 +141,7 @@ async def test_lease_ends_in_an_outage(
         for each in waits:
             each.cancel()
         await asyncio.gather(*waits, return_exceptions=True)
+        await direct.close()
 
 
 async def limited_calls(client: Any, box: str, task_id: str, group_id: str) -> list[str]:
@@ -166,6 +175,8 @@ async def test_limits_with_an_unreachable_broker(outage: Outage, sdk: Driver) ->
     codes = await limited_calls(client, "box~token", "box/t1", "box/g1")
     if sdk.language == "go":  # The end of a context can come before the error of the connection.
         assert set(codes) <= {"UNAVAILABLE", "TIMEOUT"}
+    elif sdk.language == "csharp":  # Its programs catch only a timeout around `ReceiveAsync`.
+        assert codes == ["UNAVAILABLE", "TIMEOUT", "TIMEOUT"] * 2
     else:
         assert codes == ["UNAVAILABLE", "UNAVAILABLE", "TIMEOUT"] * 2
 

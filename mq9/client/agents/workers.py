@@ -263,6 +263,7 @@ class Workers:
     ) -> None:
         """Register an attempt, so that its time limit or a cancellation can stop it."""
         self._running[task] = worker, message
+        task.link.generation = self._client.generation
         if task.id:  # Most functions end before they need a watcher, so they share one timer.
             self._unwatched[task] = self._loop.time()
             if not self._has_timer:

@@ -429,9 +429,9 @@ class _SubtaskReader(TaskReader):
     def objects(self, limit: CallLimit = NO_LIMIT) -> ObjectStore:
         return self._run.link.objects
 
-    def reply_timeout_s(self, limit: CallLimit, wait_s: float) -> float:
+    def reply_timeout_s(self, limit: CallLimit, wait_s: float) -> float | None:
         """A parent's limit counts only once the broker has said that the child is still open."""
-        return self.client.timeout_s
+        return None
 
     @property
     def _needs_call(self) -> bool:

@@ -80,6 +80,7 @@ class TaskLink:
 
     worker = WorkerState()
     missing_key: Mq9Error | None = None  # The run has stopped, because the worker lacks a key.
+    generation = 0  # That of the client when a worker has begun this attempt.
     deferral: RetryLater | None = None  # The run has stopped, and its task comes again later.
     # An error would undo or repeat work, so the task also waits for the key of a recipient.
     needs_recipients = False
@@ -112,7 +113,6 @@ class TaskLink:
         self.stopped_by: Mq9Error | None = None
         # A request has failed because the lease or the client has ended, so no work may begin.
         self.cut_off_by: Mq9Error | None = None
-        self._generation = client.generation
         self._has_met_outage = False
         self.ends_itself = False  # The function has reported the end of its task, or is doing so.
         self.final_errors: tuple[Exception, ...] = ()  # The next attempt would get these too.
@@ -429,7 +429,7 @@ class TaskLink:
 
         During an outage, another worker can have finished the task instead.
         """
-        has_reconnected = self.client.generation != self._generation
+        has_reconnected = self.generation not in (0, self.client.generation)
         return isinstance(failure, TaskEnded) and not (has_reconnected or self._has_met_outage)
 
     async def _cut_off(self, failure: Mq9Error) -> None:

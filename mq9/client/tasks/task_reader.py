@@ -82,8 +82,10 @@ class TaskReader:
         """Return the store from which a call with this limit downloads the result."""
         return self.client.objects if limit.timeout_s is None else self.client.objects.within(limit)
 
-    def reply_timeout_s(self, limit: CallLimit, wait_s: float) -> float:
-        """Return how long the reply to a long poll may take after its wait."""
+    def reply_timeout_s(self, limit: CallLimit, wait_s: float) -> float | None:
+        """Return how long the reply to a long poll may take after its wait; None is as usual."""
+        if limit.timeout_s is None:
+            return None
         return limit.reply_timeout_s(self.client.timeout_s, wait_s)
 
     def command(
