@@ -34,7 +34,7 @@ from mq9.client.tasks.status import (
     task_status,
 )
 from mq9.client.tasks.task_records import SEALED_REFUSAL, Part, Question
-from mq9.client.transport.retry import NO_LIMIT, CallLimit, Closed
+from mq9.client.transport.retry import GRACE_S, NO_LIMIT, CallLimit, Closed
 from mq9.common.files import exact_json
 from mq9.errors import Mq9Error, RequestTimeout, UnavailableError, error
 from mq9.protocol import labels
@@ -86,6 +86,8 @@ class TaskReader:
         """Return how long the reply to a long poll may take after its wait; None is as usual."""
         if limit.timeout_s is None:
             return None
+        if limit.left_s <= wait_s:
+            return GRACE_S
         return limit.reply_timeout_s(self.client.timeout_s, wait_s)
 
     def command(
