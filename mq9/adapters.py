@@ -18,6 +18,12 @@ from mq9.client.durable.keyed_steps import (
     UnusedQuestion,
 )
 from mq9.client.durable.questions import AnswerRules, AskOptions, checked_approvers, refusal_of
+from mq9.client.durable.supervised_steps import (
+    PlannedStep,
+    SupervisedSteps,
+    notify_running_tasks,
+    open_step,
+)
 from mq9.client.inspection.answer_use import AnswerUse, required_consent
 from mq9.client.inspection.call_sites import CallSite
 from mq9.client.inspection.stacks import passive_packages
@@ -26,6 +32,8 @@ from mq9.client.replay.stored_errors import chain_of
 from mq9.client.runs.run import WaitInsideStep
 from mq9.client.runs.run_output import Hold
 from mq9.client.runs.session_link import SessionLink, StoredConversation
+from mq9.client.runs.task_link import running_task, running_tasks
+from mq9.client.runs.waits import Suspended
 from mq9.client.runtime.background import running_loop
 from mq9.client.tasks.refusals import false_if_refusal, is_refusal, parsed
 from mq9.protocol.address import public_address
@@ -43,8 +51,11 @@ __all__ = [
     "CallSite",
     "Hold",
     "KeyedSteps",
+    "PlannedStep",
     "SessionLink",
     "StoredConversation",
+    "SupervisedSteps",
+    "Suspended",
     "UnusedQuestion",
     "WaitInsideStep",
     "chain_of",
@@ -58,6 +69,8 @@ __all__ = [
     "is_of_program",
     "is_refusal",
     "loaded_class",
+    "notify_running_tasks",
+    "open_step",
     "parsed",
     "passive_packages",
     "public_address",
@@ -65,5 +78,7 @@ __all__ = [
     "refusal_of",
     "required_consent",
     "running_loop",
+    "running_task",
+    "running_tasks",
     "selection_of",
 ]

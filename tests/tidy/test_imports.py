@@ -67,7 +67,8 @@ EXTENSIONS: Final = ("broker_node.protocols", "broker_node.features")
 PROCESS: Final = ("broker_node", "broker_node.process")
 CORE: Final = "broker_node.core"
 ADAPTERS: Final = [
-    f"mq9.integrations.{name}" for name in ("durable", "langgraph", "openai_agents", "pydantic_ai")
+    f"mq9.integrations.{name}"
+    for name in ("durable", "langgraph", "openai_agents", "pydantic_ai", "recorded")
 ]
 # All that runs in a broker's process. The tools for data directories also read those of meta nodes.
 BROKER: Final = [

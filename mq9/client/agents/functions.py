@@ -24,7 +24,7 @@ from typing import Any, Final
 from mq9.client.data.plain_sends import is_in_sealed_task
 from mq9.client.durable.running_task import RunningTask
 from mq9.client.durable.sync_running_task import SyncRunningTask
-from mq9.client.runs.task_link import running_task
+from mq9.client.runs.task_link import running_task, running_tasks
 from mq9.client.runs.waits import Suspended
 from mq9.client.runtime.background import running_loop
 from mq9.client.runtime.threads import FunctionThreads
@@ -98,9 +98,11 @@ class Function:
         """Run the function for the message of a task, and return its result."""
         token = running_task.set(task)
         seal_token = is_in_sealed_task.set(task.link.is_sealed)
+        running_tasks.add(task)
         try:
             return await task.execute(self.call_with)
         finally:
+            running_tasks.discard(task)
             is_in_sealed_task.reset(seal_token)
             running_task.reset(token)
 

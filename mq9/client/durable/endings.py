@@ -204,7 +204,9 @@ async def record_failure(run: Run, failure: Exception) -> None:
     unnamed = set(causes).difference(*(_named_calls(run, each) for each in deferrals))
     direct = run.calls_behind(failure, with_context=False)
     agents = run.failed_agents.to_repeat(direct or _replaced_agents(run, failure), run.store.rows)
-    again = run.replay.fail(causes, defers=defers, unnamed=unnamed, agents=agents)
+    again = run.replay.fail(
+        causes, defers=defers, unnamed=unnamed, agents=[*agents, *run.repeated_calls]
+    )
     notice = run.replay.retry_notice(
         again, defers=defers, attempt=run.link.current.attempt, agents=list(run.failed_agents)
     )

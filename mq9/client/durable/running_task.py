@@ -808,7 +808,12 @@ class RunningTask:
         try:
             result = None
             if self._cleanup_of is None:
-                result = await function(self)
+                try:
+                    result = await function(self)
+                except Exception as failure:  # It is raised again.
+                    self._on_function_ended(failure)
+                    raise
+                self._on_function_ended(None)
             else:
                 await self._clean_up(function, self._cleanup_of)
         except Exception as failure:  # Other branches may still run.
@@ -821,6 +826,10 @@ class RunningTask:
             if run.is_durable and self._has_task:
                 await self._after_return(run)
         return result
+
+    def _on_function_ended(self, failure: Exception | None) -> None:
+        if self._run is not None and self._run.supervisor is not None and self._has_task:
+            self._run.supervisor.on_function_ended(failure)
 
     def _report_dropped_calls(self) -> None:
         """The function has returned: pause for a dropped question, and report the other calls."""

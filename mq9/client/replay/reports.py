@@ -29,6 +29,7 @@ ITEMS: Final = "items"
 NATIVE_TIMEOUT: Final = "native timeout"
 UNAWAITED: Final = "unawaited"
 UNDONE: Final = "undone"
+UNUSED: Final = "unused"
 
 UNAWAITED_REASON: Final = (
     "a question lacks `await`, so nobody is asked: write `await task.approve(...)` or "
@@ -54,6 +55,8 @@ _REASONS: Final = {
     UNAWAITED: UNAWAITED_REASON,
     UNDONE: "the code can no longer do what the task has asked to approve: roll back the change "
     "and resume the task, or cancel it",
+    UNUSED: "the agent has left its recorded path, and could repeat a finished tool or lose an "
+    "answer: roll back the change and resume the task, or cancel it",
 }
 
 # Both decisions are irreversible, and only a person can know which one is right.

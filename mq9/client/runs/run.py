@@ -30,7 +30,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cached_property, partial
-from typing import Any, Final, NamedTuple, NoReturn, Self
+from typing import Any, Final, NamedTuple, NoReturn, Protocol, Self
 
 from mq9.client.data.missing_keys import public_reason
 from mq9.client.data.sealing import stored_name
@@ -90,6 +90,13 @@ _SUSPEND_S: Final = 10.0  # After lingering, a run that only waits suspends with
 
 class WaitInsideStep(TaskFailed):
     """The function of a step has called something that can suspend the task."""
+
+
+class Supervisor(Protocol):
+    """Follows the calls of a framework that can hide exceptions; see supervised_steps.py."""
+
+    def on_function_ended(self, failure: Exception | None) -> None:
+        """This can raise an exception in place of the function's outcome."""
 
 
 class StepScope(NamedTuple):
@@ -221,6 +228,8 @@ class Run:
         self._errors: dict[int, tuple[BaseException, Call]] = {}
         self.deferrals_of_steps: list[RetryLater] = []
         self.failed_agents = FailedAgents()
+        self.supervisor: Supervisor | None = None
+        self.repeated_calls: list[Call] = []  # If the attempt fails, their errors are void.
         self._joins = Joins()
         self._races = Races()
         self._used_keys = UsedKeys()
@@ -292,6 +301,7 @@ class Run:
         """
         self.waits.close()
         self.writer.stop_idle_timer()
+        self.supervisor = None
         if self._has_callbacks and self.waits.is_idle and not self.replay.open:
             self._has_callbacks = False
             self.waits.drop_callbacks()

@@ -52,6 +52,8 @@ Result = TypeVar("Result")
 
 # The `RunningTask` of the function that the caller belongs to.
 running_task: ContextVar[Any] = ContextVar("running_task")
+# The `RunningTask` of each function that a worker of this process is running.
+running_tasks: Final[set[Any]] = set()
 
 
 @dataclass(frozen=True, slots=True)

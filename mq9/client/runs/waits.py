@@ -103,6 +103,7 @@ class Waits:
         must_suspend_now: Callable[[], Awaitable[bool]],
     ) -> None:
         self.linger_s = link.client.linger_s
+        self.question_s_max = QUESTION_S_MAX
         self.is_suspended = False
         self.is_over = False  # The run is suspended or closed, so no call proceeds any more.
         self.is_urgent = False  # The run ends as soon as its work has ended.
@@ -286,7 +287,7 @@ class Waits:
         may_linger = not (has_question or self.is_urgent)
         if may_linger and (self.survey().is_queued or not await self._must_suspend_now()):
             await asyncio.sleep(self.linger_s - SETTLE_S)
-        await self._wait_while_busy(QUESTION_S_MAX if has_question else BUSY_S_MAX)
+        await self._wait_while_busy(self.question_s_max if has_question else BUSY_S_MAX)
         # If a wait has its outcome, its branch is about to continue.
         if not any(future.done() for future in self._waits.values()):
             self._begin_end()
@@ -295,7 +296,8 @@ class Waits:
         waited_s = 0.0
         while not self.is_urgent and (self.is_waking() or self._is_busy(waited_s)):
             if waited_s >= limit_s:
-                log.warning(
+                log.log(
+                    logging.WARNING if limit_s >= QUESTION_S_MAX else logging.DEBUG,
                     "a task suspends, although its function has been busy outside steps for %d s",
                     limit_s,
                 )

@@ -239,6 +239,17 @@ def prompt_of(payload: Any) -> str:
         ) from None
 
 
+def meter_of(task: RunningTask, steps: KeyedSteps) -> Meter:
+    """Return the meter that all agents and recorded clients of a run share."""
+    return _meters.setdefault(id(task), Meter(task, steps))
+
+
+def emit_text(task: RunningTask, text: str) -> None:
+    """Add a text of any length to the live output. Any thread can call this."""
+    for start in range(0, len(text), _PART_CHARS_MAX):
+        task.emit(text[start : start + _PART_CHARS_MAX])
+
+
 def current_run() -> AgentRun | None:
     """The run to which the caller belongs."""
     return _current.get()
@@ -326,7 +337,7 @@ class AgentRun:
         self.conversation = Conversation(
             task, self.steps, form=form, upgrade=framework.upgrade, if_busy=if_busy
         )
-        self._meter = _meters.setdefault(id(task), Meter(task, self.steps))
+        self._meter = meter_of(task, self.steps)
         names = options.get("tools_with_steps", ())
         self._tools_with_steps = frozenset([names] if isinstance(names, str) else names)
         # by scope: of the model calls that have not failed
@@ -574,8 +585,7 @@ class AgentRun:
 
         Some models send their whole response at once. Any thread can call this.
         """
-        for start in range(0, len(text), _PART_CHARS_MAX):
-            self.task.emit(text[start : start + _PART_CHARS_MAX])
+        emit_text(self.task, text)
 
     # --- Tools ------------------------------------------------------------------------------------
 

@@ -22,7 +22,7 @@ from mq9 import RetryLater, TaskFailed
 from mq9.errors import Mq9Error
 
 # of HTTP: the request is too long or not valid, or the model does not exist
-_REFUSED_STATUSES: Final = (400, 404, 413, 422)
+REFUSED_STATUSES: Final = (400, 404, 413, 422)
 _RETRY_AFTER_S_MAX: Final = 86_400  # daily quotas are the longest usual ones
 
 
@@ -72,7 +72,7 @@ class Failures:
         """Whether another attempt would end in the same way."""
         of_calls = [each for each in _with_causes(failure) if each in self._of_calls]
         if of_calls:
-            return all(getattr(each, "status_code", None) in _REFUSED_STATUSES for each in of_calls)
+            return all(getattr(each, "status_code", None) in REFUSED_STATUSES for each in of_calls)
         return isinstance(failure, self._final)
 
 

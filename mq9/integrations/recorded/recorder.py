@@ -1,0 +1,339 @@
+"""Makes the requests and tool calls of one run into steps, on the event loop of its worker.
+
+docs/design/frameworks.md#recorded-calls has the rules and their reasons. Below the branch of the
+program, the journal has these branches:
+
+    requests                      each request, and each try of it
+    tools                         each approval and each tool call
+    tools/KEY/requests, ...       the calls of an agent that the tool call KEY runs
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar, copy_context
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
+
+from mq9 import RunningTask, Usage
+from mq9.adapters import KeyedSteps, PlannedStep, SupervisedSteps, chain_of, open_step
+from mq9.integrations.durable.agent_run import REFUSAL, ToolCall, meter_of
+from mq9.integrations.durable.budget import Budget
+from mq9.integrations.durable.failures import REFUSED_STATUSES, Failures, retry_after_s
+from mq9.integrations.recorded.requests import Identity, RequestFailed
+
+Work = Callable[[], Awaitable[Any]]
+
+# Journals contain these names.
+_REQUESTS: Final = "requests"
+_TOOLS: Final = "tools"
+_REQUEST_STEP: Final = "model"
+_OVERLAP_STEP: Final = "parallel requests"
+_NAME_CHARS_MAX: Final = 60
+
+_BY_ORDER: Final = (
+    "a request differs from the recorded one at its position, and has got that response. If its "
+    "prompt has the time or a random id, take it from `task.now()` or `task.uuid()`"
+)
+_RESTARTS: Final = (
+    "the tool {name} waits for an answer, and then starts again: its code outside recorded calls "
+    "runs twice"
+)
+_UNMATCHED: Final = (
+    "{call} is new. Parallel agents whose prompts vary need a `task.branch` each, and an argument "
+    "that varies needs `ignore`"
+)
+
+
+class ToolOptions(NamedTuple):
+    """How the program has declared a tool."""
+
+    needs_approval: bool
+    approvers: Sequence[str] | None
+
+
+@dataclass(slots=True)
+class _Order:
+    """The requests of one branch. Their order identifies them only until two of them overlap."""
+
+    finished: int = 0
+    finished_by_series: Counter[str] = field(default_factory=Counter)
+    running: int = 0
+    overlap_at: int | None = None  # The value of `finished` at the first overlap.
+    is_overlap_stored: bool = False
+
+
+@dataclass(slots=True)
+class _RunningTool:
+    """A tool call whose function is running, and can make recorded calls itself."""
+
+    name: str
+    key: str
+    step: object
+    outer: _RunningTool | None
+    questions: int = 0  # The open ones below it.
+
+
+class _Invocation(NamedTuple):
+    """One call of a tool. `key` is unique in its task, and `outer` is the tool that makes it."""
+
+    call: ToolCall
+    key: str
+    options: ToolOptions
+    outer: _RunningTool | None
+
+
+class _Failure(NamedTuple):
+    """A failed try of a request, and the transport error that the framework has got for it."""
+
+    planned: PlannedStep
+    key: str
+    error: RequestFailed
+    raised: list[Exception]
+
+
+_running_tool: Final[ContextVar[_RunningTool | None]] = ContextVar("running_tool", default=None)
+
+
+class Recorder:
+    """The recorded calls of one run. It is the `Supervisor` of that run."""
+
+    def __init__(self, task: RunningTask) -> None:
+        self.task = task
+        self.has_threads = False  # Calls come from other threads than the worker's.
+        # It marks the caller as a framework, which the program's own calls are not.
+        self._keyed = copy_context().run(KeyedSteps, task)
+        self._meter = meter_of(task, self._keyed)
+        self._failures = Failures(final=())
+        self._begin_journal()
+
+    def _begin_journal(self) -> None:
+        self._steps = SupervisedSteps(self.task)
+        self._orders: defaultdict[str, _Order] = defaultdict(_Order)
+        self._tool_counts: Counter[str] = Counter()
+        self._failed: list[_Failure] = []
+
+    @classmethod
+    def of(cls, task: RunningTask) -> Recorder:
+        """Return the recorder of the present run."""
+        run = task.open_run()
+        recorder = run.supervisor
+        if not isinstance(recorder, cls):
+            recorder = run.supervisor = cls(task)
+        elif not recorder._steps.is_current:  # A run that starts from the snapshot counts anew.
+            recorder._begin_journal()
+        return recorder
+
+    @staticmethod
+    def can_record_for(task: RunningTask) -> bool:
+        """Whether the caller has a task, and is in no step except that of a recorded tool.
+
+        Any thread can call this.
+        """
+        step, tool = open_step(task), _running_tool.get()
+        return bool(task.id) and (step is None or (tool is not None and tool.step is step))
+
+    # --- Exceptions that decide the task ----------------------------------------------------------
+
+    def decide(self, failure: Exception) -> Exception:
+        """End the function with this exception, even if the framework hides it. Returns it."""
+        self._failures.on_step_failed(failure)
+        return failure
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Refuse a call after an exception that decides the task, and remember such a one."""
+        self._failures.check()
+        try:
+            yield
+        except Exception as failure:  # The framework gets it too.
+            if self._steps.is_stored(failure):
+                self._failures.on_call_failed(failure)
+            self._failures.on_step_failed(failure)
+            raise
+
+    def on_function_ended(self, failure: Exception | None) -> None:
+        """Raise what the framework has hidden, and say what its own exception means."""
+        self._failures.check()
+        tool_branches = (f"{each.removesuffix(_REQUESTS)}{_TOOLS}" for each in self._orders)
+        self._steps.pause_for_unread_answer(tool_branches, "the function has ended")
+        if failure is None:
+            return
+        causes = self._failures_behind(failure)
+        # Some frameworks raise an exception of their own that has lost its cause.
+        latest, keys = set(self._steps.latest_errors()), {each.key for each in causes}
+        self._steps.repeat(
+            each.planned.call
+            for each in self._failed
+            if each.key in keys or each.planned.call in latest
+        )
+        if causes and all(each.error.status in REFUSED_STATUSES for each in causes):
+            self._keyed.make_final(failure)
+        elif any(not each.planned.has_outcome for each in causes):
+            self._keyed.retry_after(failure, retry_after_s(failure))
+
+    def _failures_behind(self, failure: Exception) -> list[_Failure]:
+        """Return the latest failed request for each status or transport error in an exception.
+
+        SDKs copy a response into their exception, so only its status tells which one it was.
+        """
+        latest_by_status = {each.error.status: each for each in self._failed if each.error.status}
+        causes = []
+        for each in chain_of(failure, with_context=False):
+            status = getattr(getattr(each, "response", None) or each, "status_code", None)
+            if isinstance(status, int) and status in latest_by_status:
+                causes.append(latest_by_status[status])
+            causes += (failed for failed in self._failed if each in failed.raised)
+        return causes
+
+    # --- Requests ---------------------------------------------------------------------------------
+
+    async def request(self, identity: Identity, send: Work, raised: list[Exception]) -> Any:
+        """Return the stored result for a request, or that of `send`. Raises RequestFailed.
+
+        If the caller raises a transport error for that failure, it adds it to `raised`.
+        """
+        with self._in_branch(_REQUESTS) as tools_branch:
+            order = self._orders[self._steps.branch]
+            planned = self._plan_request(identity, order)
+            order.running += 1
+            try:
+                if not planned.has_outcome:
+                    await self._before_new_request(order, tools_branch)
+                elif planned.is_by_position:
+                    self._steps.notify(_REQUEST_STEP, "by order", _BY_ORDER)
+                result = await self._steps.step(planned, send)
+            except RequestFailed as failure:
+                self._failed.append(_Failure(planned, identity.key, failure, raised))
+                _count(order, identity)
+                raise
+            finally:
+                order.running -= 1
+            _count(order, identity)
+            return result
+
+    def _plan_request(self, identity: Identity, order: _Order) -> PlannedStep:
+        if order.overlap_at is None:
+            # A replay is so quick that its requests need not overlap where the first run's have.
+            is_stored = self._steps.plan(_OVERLAP_STEP, str(order.finished)).has_outcome
+            if is_stored or order.running:
+                order.overlap_at, order.is_overlap_stored = order.finished, is_stored
+        if order.overlap_at is not None:
+            return self._steps.plan(_REQUEST_STEP, identity.key)
+        number = order.finished_by_series[identity.series]
+        position = f"{self._steps.branch} {identity.series} {number}"
+        return self._steps.plan(_REQUEST_STEP, identity.key, position)
+
+    async def _before_new_request(self, order: _Order, tools_branch: str) -> None:
+        await self._steps.await_finished_work(tools_branch, _UNMATCHED.format(call="a request"))
+        if order.overlap_at is not None and not order.is_overlap_stored:
+            order.is_overlap_stored = True
+            await self._steps.step(self._steps.plan(_OVERLAP_STEP, str(order.overlap_at)), _nothing)
+
+    async def begin_model_call(self, budget: Budget) -> None:
+        """Inside the step of a request: raise TaskFailed if a budget is used up."""
+        await self._meter.begin_call(budget.within(self.task.message.headers))
+
+    def end_model_call(self, model: str, used: Usage) -> None:
+        """Inside the same step: count what the provider has billed."""
+        self._meter.end_call(used)
+        if used:
+            self._meter.has_response = True
+            self.task.count_model_call(
+                model, input_tokens=used.input_tokens, output_tokens=used.output_tokens
+            )
+
+    # --- Tools ------------------------------------------------------------------------------------
+
+    async def call_tool(self, call: ToolCall, options: ToolOptions, work: Work) -> Any:
+        """Return the stored result of a tool call, or that of `work`."""
+        if not self.can_record_for(self.task):
+            if options.needs_approval:  # This raises an error that says why nobody can answer.
+                await self.task.ask(call.question("approve"), type=bool)
+            return await work()
+        outer = self._enclosing_tool()
+        with self._in_branch(_TOOLS) as branch:
+            text = f"{branch}\n{call.name}\n{call.arguments}"
+            digest = hashlib.sha256(text.encode(errors="replace")).hexdigest()[:24]
+            self._tool_counts[digest] += 1
+            key = f"{digest}-{self._tool_counts[digest]}"
+            try:
+                return await self._approved_step(_Invocation(call, key, options, outer), work)
+            except BaseException as failure:  # It is raised again.
+                if not self._steps.is_stored(failure):  # The next equal call takes this place.
+                    self._tool_counts[digest] -= 1
+                raise
+
+    async def _approved_step(self, invocation: _Invocation, work: Work) -> Any:
+        call, key, options, outer = invocation
+        name = call.name[:_NAME_CHARS_MAX]
+        question_name, detail = f"approve {name} {key}", _UNMATCHED.format(call=f"this {name}")
+        # A stored refusal holds even if the present code would not ask.
+        has_answer = self._keyed.has_answer(question_name)
+        has_result = self._steps.plan(f"tool {name}", key).has_outcome
+        if has_answer or (options.needs_approval and not has_result):
+            if not has_answer:
+                await self._steps.await_finished_work(self._steps.branch, detail)
+            if not await self._approve(invocation, question_name, is_new=not has_answer):
+                return REFUSAL
+
+        async def run_function() -> Any:
+            token = _running_tool.set(_RunningTool(name, key, open_step(self.task), outer))
+            try:
+                return await work()
+            finally:
+                _running_tool.reset(token)
+
+        if not has_result:
+            await self._steps.await_finished_work(self._steps.branch, detail)
+        return await self._steps.step(self._steps.plan(f"tool {name}", key), run_function)
+
+    async def _approve(self, invocation: _Invocation, name: str, *, is_new: bool) -> bool:
+        call, _, options, outer = invocation
+        if self.has_threads:
+            self._steps.hurry_question()
+        with ExitStack() as waiting:
+            tool = outer if is_new else None
+            while tool is not None:
+                waiting.enter_context(self._not_working(tool))
+                tool = tool.outer
+            question = call.question("approve")
+            return bool(
+                await self.task.ask(question, name=name, type=bool, approvers=options.approvers)
+            )
+
+    @contextmanager
+    def _not_working(self, tool: _RunningTool) -> Iterator[None]:
+        """Let the run suspend although a tool is running, because that tool waits for an answer."""
+        self._steps.notify(f"tool {tool.name}", "restarts", _RESTARTS.format(name=tool.name))
+        tool.questions += 1
+        if tool.questions == 1:
+            self._steps.add_work(-1)
+        try:
+            yield
+        finally:
+            tool.questions -= 1
+            if tool.questions == 0:
+                self._steps.add_work(1)
+
+    def _enclosing_tool(self) -> _RunningTool | None:
+        return _running_tool.get() if open_step(self.task) is not None else None
+
+    @contextmanager
+    def _in_branch(self, name: str) -> Iterator[str]:
+        """Enter the branch for the caller's requests or tools. Yields the path of the latter."""
+        tool = self._enclosing_tool()
+        with self._steps.in_branch(name if tool is None else f"{tool.key}/{name}"):
+            yield f"{self._steps.branch.removesuffix(name)}{_TOOLS}"
+
+
+def _count(order: _Order, identity: Identity) -> None:
+    order.finished += 1
+    order.finished_by_series[identity.series] += 1
+
+
+async def _nothing() -> None:
+    """The work of a step whose row alone matters."""
