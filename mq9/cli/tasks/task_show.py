@@ -180,7 +180,9 @@ def question_text(question: Question) -> str:
     """Format a question with its possible answers, its deadline, its approvers and a refusal."""
     text = one_line(question.value)
     fields = "; ".join(_field_text(each, question.schema) for each in fields_in(question.schema))
-    answers = " | ".join(map(one_line, question.choices)) or fields or question.type
+    answers = " | ".join(map(one_line, question.choices)) or fields
+    # A schema without fields of its own, such as that of a list or a union, is shown as it is.
+    answers = answers or one_line(question.schema or question.type)
     if answers:
         text += f" [{answers}]"
     if question.deadline_ms:
