@@ -342,7 +342,7 @@ class AtomicSends:
                     if send.on_staged is not None and send.msg_id:
                         send.on_staged(fields | delay_fields(send.msg_id))
         except Mq9Error as raised:
-            failure = failure or raised
+            failure = failure or raised.with_traceback(None)  # It refers to this frame.
         if failure is not None:
             send.done(failure, fields)
 
