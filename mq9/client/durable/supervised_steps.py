@@ -132,6 +132,11 @@ class SupervisedSteps:
                 return PlannedStep(name, call, has_outcome=True, is_by_position=True)
         return PlannedStep(name, call, has_outcome=False)
 
+    def has_outcome(self, name: str, key: str) -> bool:
+        """Whether the journal has an outcome for this key that the run has not used."""
+        has_unused_records = self._run.replay.matcher.index.unclaimed_count > 0
+        return has_unused_records and self.plan(name, key).has_outcome
+
     async def step(self, planned: PlannedStep, function: Callable[[], Awaitable[Any]]) -> Any:
         """Return the stored result or raise the stored error. Otherwise, run the function."""
         run, task = self._run, self._task

@@ -218,7 +218,7 @@ class Recorder:
     def _plan_request(self, identity: Identity, order: _Order) -> PlannedStep:
         if order.overlap_at is None:
             # A replay is so quick that its requests need not overlap where the first run's have.
-            is_stored = self._steps.plan(_OVERLAP_STEP, str(order.finished)).has_outcome
+            is_stored = self._steps.has_outcome(_OVERLAP_STEP, str(order.finished))
             if is_stored or order.running:
                 order.overlap_at, order.is_overlap_stored = order.finished, is_stored
         if order.overlap_at is not None:
@@ -273,7 +273,7 @@ class Recorder:
         question_name, detail = f"approve {name} {key}", _UNMATCHED.format(call=f"this {name}")
         # A stored refusal holds even if the present code would not ask.
         has_answer = self._keyed.has_answer(question_name)
-        has_result = self._steps.plan(f"tool {name}", key).has_outcome
+        has_result = self._steps.has_outcome(f"tool {name}", key)
         if has_answer or (options.needs_approval and not has_result):
             if not has_answer:
                 await self._steps.await_finished_work(self._steps.branch, detail)
