@@ -115,6 +115,9 @@ class _StandInConnection(Connection):
         stand_in = self._stand_in
         readers = {"GET": stand_in.get, "SIGNALS": stand_in.signals, "STREAM": stand_in.stream}
         others = {"SUBMIT": stand_in.submit, "EMIT": stand_in.emit, "STEPS": stand_in.steps}
+        # A worker reads the keys of its own children. A subtask's `tree` needs a broker.
+        if verb == "TREE" and self._worker is not None and task is self._worker.task:
+            return {"tasks": [{"key": key, "parent": ""} for _, key in task.children]}
         if verb in readers:
             return readers[verb](task, request, may_wait=may_wait)
         if verb in others:

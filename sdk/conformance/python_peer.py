@@ -5,6 +5,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
+import msgspec
+
 import mq9
 
 
@@ -17,6 +19,27 @@ class Order:
     paid: bool
     due: datetime
     items: list[str]
+
+
+class Card(msgspec.Struct, tag_field="kind", tag="card"):
+    """One kind of payment."""
+
+    digits: str
+
+
+class Wallet(msgspec.Struct, tag_field="kind", tag="wallet"):
+    """The other kind of payment."""
+
+    owner: str
+
+
+@dataclass
+class Cart:
+    """A record with a set, a derived type, and an optional field of two words."""
+
+    tags: set[str]
+    payment: Card | Wallet
+    dry_run: bool = False
 
 
 async def serve(client: mq9.Client, name: str, kind: Any) -> None:
@@ -44,7 +67,8 @@ async def serve(client: mq9.Client, name: str, kind: Any) -> None:
 
 async def main() -> None:
     async with mq9.connect() as client:
-        await asyncio.gather(serve(client, "any", Any), serve(client, "order", Order))
+        kinds = {"any": Any, "order": Order, "cart": Cart}
+        await asyncio.gather(*(serve(client, name, kind) for name, kind in kinds.items()))
 
 
 if __name__ == "__main__":

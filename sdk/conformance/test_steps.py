@@ -521,3 +521,27 @@ async def test_sealed_child_of_a_plain_parent(clocked: MemoryServer, sdk: Driver
         assert secret not in json.dumps(stored)
         keys.add(stored["steps"][0]["key"])
     assert len(keys) == 1
+
+
+@pytest.mark.parametrize("has_step", [False, True], ids=["snapshot", "journal"])
+async def test_is_replaying(client: Any, *, has_step: bool) -> None:
+    """S96: each place between two calls is new in exactly one run."""
+    box = await new_box(client)
+    worker, task = await client.work(box), await client.submit(box, "order")
+    seen = []
+    for number in range(3):
+        run = await worker.event("run")
+        places = [await run.is_replaying()]
+        if has_step:
+            await (run.step("load") if number else run_step(run, "load", 1))
+            assert await run.is_replaying() is places[0]
+        for question in ("First?", "Second?"):
+            if await run.ask(question) is None:
+                await until(task, state="input-required")
+                await task.answer("yes")
+                break
+            places.append(await run.is_replaying())
+        seen.append(places)
+    await run.finish(None)
+    await task.result()
+    assert seen == [[False], [True, False], [True, True, False]]

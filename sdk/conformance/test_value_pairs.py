@@ -1,7 +1,7 @@
 """A value arrives as it was sent, or an error names its field: docs/reference/clients.md#values.
 
 One *peer* for each language serves all tests, with MQ9_EXACT_NUMBERS=1; the tests in each client's folder check its default.
-Its mailboxes exist for values without a type (`any`), and for a record (`order`):
+Its mailboxes exist for values without a type (`any`), and for two records (`order`, `cart`):
 
     LANGUAGE.KIND.echo   stores its input in a step, and waits for a signal and an answer. It reports all four as progress,
                          and returns the answer
@@ -66,20 +66,34 @@ ORDER = {
     "due": "2027-01-04T09:30:00+01:00",
     "items": [],
 }
+CART_LANGUAGES = ("python",)  # their peers have the kind `cart`
+TAGS = [f"tag{number}" for number in range(9)]
+PAYMENTS = ({"kind": "card", "digits": "4242"}, {"kind": "wallet", "owner": "Ana"})
+CART = {"tags": TAGS[::-1], "payment": PAYMENTS[0]}
 
 
-def start_peer(language: str, url: str, scratch: Path) -> subprocess.Popen[bytes]:
+def start_peer(language: str, url: str, scratch: Path, log: Path) -> subprocess.Popen[bytes]:
     folder, command = ROOT, [sys.executable, "-m", "sdk.conformance.python_peer"]
     if language in PEERS:
         folder = source(language)
         text = (Path(__file__).parent / "peers" / PEERS[language]).read_text()
         command = command_for(Example(language, text, 0), folder, scratch)
     variables = {"MQ9_URL": url, "MQ9_EXACT_NUMBERS": "1"}
-    return subprocess.Popen(command, cwd=folder, env=os.environ | variables)
+    with log.open("wb") as errors:
+        return subprocess.Popen(command, cwd=folder, env=os.environ | variables, stderr=errors)
 
 
 @pytest.fixture(scope="module")
-def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
+def logs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    """The file with the standard error of each peer."""
+    folder = tmp_path_factory.mktemp("logs")
+    return {language: folder / language for language in LANGUAGES}
+
+
+@pytest.fixture(scope="module")
+def broker(
+    tmp_path_factory: pytest.TempPathFactory, logs: dict[str, Path]
+) -> Iterator[ServerProcess]:
     """A broker with all peers."""
     with ExitStack() as stack:
         server = ServerProcess(
@@ -87,10 +101,12 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
         )
         stack.callback(server.start().stop)
         with mq9.connect_sync(server.url) as client:
-            for words in product(LANGUAGES, ("any", "order"), ("echo", "call")):
+            for words in product(LANGUAGES, ("any", "order", "cart"), ("echo", "call")):
                 client.mailbox_create(".".join(words), max_deliver=1)
         for language in LANGUAGES:
-            peer = start_peer(language, server.url, tmp_path_factory.mktemp(language))
+            peer = start_peer(
+                language, server.url, tmp_path_factory.mktemp(language), logs[language]
+            )
             stack.enter_context(peer)
             stack.callback(peer.kill)
         yield server
@@ -187,6 +203,87 @@ async def test_misfit_names_its_field(client: mq9.Client) -> None:
         task = await client.submit(f"{language}.order.echo", ORDER | {field: misfits[field]})
         with pytest.raises(mq9.TaskFailed, match=field):
             await task.result(timeout_s=DEADLINE_S)
+
+
+def letters_of(text: str) -> str:
+    return text.replace("_", "").lower()
+
+
+def spellings(*words: str) -> list[str]:
+    """The ways in which the languages write a name of these words."""
+    first, *others = words
+    camel = first + "".join(map(str.title, others))
+    snake = "_".join(words)
+    return sorted({snake, snake.upper(), camel, camel[0].upper() + camel[1:]})
+
+
+def by_letters(value: Any) -> Any:
+    """The value with one spelling for all keys."""
+    if not isinstance(value, dict):
+        return value
+    return {letters_of(key): by_letters(each) for key, each in value.items()}
+
+
+async def echoed(client: mq9.Client, language: str, kind: str, value: Any) -> dict[str, Any]:
+    """The input as a worker of `echo` has read it. Raises TaskFailed if it has refused it."""
+    answer = ORDER if kind == "order" else CART  # A worker can refuse more answers than inputs.
+    task = await client.submit(f"{language}.{kind}.echo", value)
+    await task.signal("signal", answer)
+    async for event in task.events():
+        if event.state == "input-required":
+            await task.answer(answer)
+    await task.result()
+    return dict(by_letters((await seen_by_worker(task))["input"]))
+
+
+async def test_spelling_of_names(client: mq9.Client, logs: dict[str, Path]) -> None:
+    """A key in another spelling arrives, or an error or a warning names its field."""
+    unpaid = {key: value for key, value in ORDER.items() if key != "paid"}
+    ways = [
+        *product(LANGUAGES, [("order", unpaid)], spellings("paid")),
+        *product(CART_LANGUAGES, [("cart", CART)], spellings("dry", "run")),
+    ]
+    for language, (kind, others), key in ways:
+        try:
+            seen = await echoed(client, language, kind, others | {key: True})
+        except mq9.TaskFailed as failure:
+            report = failure.reason
+        else:
+            if seen.get(letters_of(key)) is True:
+                continue
+            report = "".join(
+                line for line in logs[language].read_text().splitlines() if key in line
+            )
+        assert letters_of(key) in letters_of(report), (language, key, report)
+
+
+async def test_missing_fields(client: mq9.Client) -> None:
+    """A missing field has its default, or an error names it. It changes no other field."""
+    for language, field in product(LANGUAGES, ("account", "ratio", "paid")):
+        order = {key: value for key, value in ORDER.items() if key != field}
+        try:
+            seen = await echoed(client, language, "order", order)
+        except mq9.TaskFailed as failure:
+            report = failure.reason.lower()
+        else:
+            report = ""
+            assert not seen.get(field), (language, field)
+            assert all(seen[key] == order[key] for key in order if key != "due"), (language, field)
+        assert not report or field in report, (language, field)
+    for language in CART_LANGUAGES:
+        assert not (await echoed(client, language, "cart", CART)).get("dryrun"), language
+
+
+async def test_sets_and_derived_types(client: mq9.Client) -> None:
+    for caller, worker, payment in product(CART_LANGUAGES, CART_LANGUAGES, PAYMENTS):
+        text = json.dumps(CART | {"payment": payment})
+        seen = by_letters(await exchange(client, caller, worker, "cart", text))
+        for place in PLACES:
+            way = caller, worker, place
+            assert seen[place]["payment"] == payment, way
+            assert sorted(seen[place]["tags"]) == TAGS, way
+        if worker == "python":
+            assert seen["input"]["tags"] == TAGS, caller
 
 
 async def test_numbers_that_a_language_does_not_keep(client: mq9.Client) -> None:

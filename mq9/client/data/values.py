@@ -11,8 +11,8 @@ docs/design/clients.md#values gives the reasons for the rules.
 
 JSON cannot represent every value of Python. Those with an obvious form are converted: tuples become
 lists, keys become text, dates are in ISO 8601, and dataclasses, msgspec and pydantic models become
-objects. Sets become lists and bytes become base64, with a DeprecationWarning, because the receiver
-gets another type. All others raise INVALID_REQUEST, with the place of the value.
+objects. Sets become sorted lists and bytes become base64, with a DeprecationWarning, because the
+receiver gets another type. All others raise INVALID_REQUEST, with the place of the value.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ import msgspec
 from mq9.client.data.files import File
 from mq9.client.data.hidden_fields import warn_of_hidden_fields
 from mq9.client.data.older_forms import warn_program
+from mq9.client.data.set_order import with_sorted_sets
 from mq9.common.files import exact_json
 from mq9.errors import Mq9Error, RequestError, error
 
@@ -273,7 +274,7 @@ def _converted(value: Any, path: str) -> Any:
         return base64.b64encode(bytes(value)).decode()
     if isinstance(value, set | frozenset):
         warn_program("JSON with a set, which arrives as a list,", "a list")
-        return _plain(list(value), path)
+        return with_sorted_sets(value, _plain(list(value), path))
     if is_file(value):
         return file_mark(value, path=path)
     raise _invalid(f"JSON cannot represent a {type(value).__name__} ({path})")
@@ -283,7 +284,7 @@ def _dumped(model: Any) -> Any:
     model_class: type = type(model)
     warn_of_hidden_fields(model_class)
     try:
-        return model.model_dump(mode="json", by_alias=True)
+        return with_sorted_sets(model, model.model_dump(mode="json", by_alias=True))
     except ValueError as failure:
         if FileInValue.__name__ in str(failure):  # pydantic keeps only the text of our exception
             file_mark(File(b""))
@@ -296,7 +297,7 @@ def _plain_record(value: Any, path: str) -> Any:
     A parameter of the same class gets an equal one, also with bytes and sets in it.
     """
     try:
-        return _as_plain(
+        plain = _as_plain(
             msgspec.to_builtins(
                 value,
                 str_keys=True,
@@ -307,6 +308,7 @@ def _plain_record(value: Any, path: str) -> Any:
         )
     except TypeError as failure:
         raise _invalid(f"{path}: {failure}") from None
+    return with_sorted_sets(value, plain)
 
 
 def _invalid(reason: str) -> Mq9Error:

@@ -16,7 +16,8 @@ from typing import Any, Final
 import msgspec
 
 from mq9.client.data.sealing import new_id
-from mq9.client.data.values import encode_json
+from mq9.client.data.set_order import as_iterated
+from mq9.client.data.values import encode_json, is_plain
 from mq9.client.durable.endings import PAUSE_S
 from mq9.client.durable.questions import AnswerRules, AskOptions
 from mq9.client.inspection.answer_use import AnswerUse
@@ -68,8 +69,7 @@ async def ask(
         raise TaskFailed(
             f"nobody can answer {question!r}, because the message was not sent with `submit`"
         )
-    # Use the question in the form in which the next run finds it.
-    question = exact_json.decode(encode_json(question, "question"))
+    question, unsorted = _forms_of(question, snapshot)
     rules = AnswerRules(options, is_sealed=run.link.is_sealed)
     run.begin_wait("ask")
     if name is not None:
@@ -77,6 +77,8 @@ async def ask(
         run.become_durable()
     while True:
         call = run.describe(ANSWER, name or QUESTION, input_json([question]))
+        if unsorted != question:
+            run.take_recorded_spelling(call, [input_json([unsorted])])
         call.placed, call.exact = name is not None, is_exact or name is None
         run.add_arguments(call, [Argument("question", 0, question)])
         call.unseen = (object(),)  # Equal words can concern different things.
@@ -97,6 +99,17 @@ async def ask(
         notify_of_refusal(run, call.name, answer, rules.use, _REMEDY)
         snapshot.may_have_refusals |= has_refusal(answer)
         return answer
+
+
+def _forms_of(question: Any, snapshot: Snapshot) -> tuple[Any, Any]:
+    """Return a question as the next run finds it, and as release 0.10 has written its sets."""
+    json = exact_json.decode(encode_json(question, "question"))
+    if is_plain(question):
+        return json, json
+    with as_iterated():
+        unsorted = exact_json.decode(encode_json(question, "question"))
+    earlier = [each.question for each in (*snapshot.answered, snapshot.interrupted) if each]
+    return unsorted if unsorted in earlier else json, unsorted
 
 
 def record_of_answer(value: dict[str, Any]) -> Answered:

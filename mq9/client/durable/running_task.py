@@ -306,6 +306,22 @@ class RunningTask:
         return branch_scope(self.link, name)
 
     @property
+    def is_replaying(self) -> bool:
+        """Whether an earlier run has passed this point, so that a line of a log would be repeated.
+
+        Use it only for logs and metrics: calls that depend on it differ from the journal.
+        """
+        run = self._run
+        if run is None:
+            return False
+        if run.is_durable and run.has_new_work:
+            return False
+        # Without a journal, only the questions in the snapshot show how far the task has come.
+        asked = [*self._stored.answered, *filter(None, [self._stored.interrupted])]
+        has_later_question = any(not (each.is_used or each.is_saved or each.call) for each in asked)
+        return run.is_repeating or has_later_question
+
+    @property
     def step_key(self) -> str:
         """The idempotency key of the running step, which is equal in each try and each run."""
         scope = current_step.get()

@@ -40,6 +40,7 @@ from mq9.client.tasks.inputs import (
 from mq9.client.tasks.task_records import result_in
 from mq9.client.tasks.type_hints import IMPORT_ADVICE, MISSING_NAME, annotations_of, resolve
 from mq9.client.tasks.unions import AMBIGUOUS, name_of
+from mq9.client.tasks.unread_keys import warn_of_other_spellings
 from mq9.common.files import exact_json
 from mq9.errors import Mq9Error, error
 
@@ -146,6 +147,7 @@ class ResultType:
         name = next(iter(value.get("types", ())), "")
         kind = self._alternatives.get(name, self._kind)
         result = restored({"json": value.get("result")}, kind, {})
+        warn_of_other_spellings(value.get("result"), result, kind)
         has_lost_member = name and name not in self._alternatives
         could_be_other = self._alternatives or fields_of(result)
         if has_lost_member and could_be_other and type(result).__name__ != name:

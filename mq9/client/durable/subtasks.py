@@ -37,8 +37,9 @@ from mq9.client.data.capabilities import (
 from mq9.client.data.message import Capability
 from mq9.client.data.missing_keys import is_missing_key
 from mq9.client.data.sealing import new_id
+from mq9.client.data.set_order import as_iterated
 from mq9.client.data.spans import trace_subtask
-from mq9.client.data.values import FileInValue, encode_payload, is_file, is_sent_as_json
+from mq9.client.data.values import FileInValue, encode_payload, is_file, is_plain, is_sent_as_json
 from mq9.client.data.wire import Payload, SendOptions, send_item
 from mq9.client.durable.call_checks import awaited
 from mq9.client.inspection.added_fields import earlier_forms
@@ -124,6 +125,7 @@ class Subtasks:
         self._last_number = max(
             (row.ref for row in run.store.rows if row.kind == SUBTASK), default=0
         )
+        self._earlier_keys: str | None = None  # One in each line; see `_stem_of`.
         self._watcher: asyncio.Task[None] | None = None
 
     async def submit(
@@ -168,7 +170,7 @@ class Subtasks:
             payload, options = await link.objects.task_message(
                 holder, payload, options, None, link.name
             )
-        stem = options.get("msg_id") or name or _digest(payload, has_files=has_files)
+        stem = options.get("msg_id") or name or await self._stem_of(payload, has_files=has_files)
         recipient = recipient_name(address) if isinstance(address, Capability) else address
         return _Submission(
             mail_address,
@@ -177,6 +179,24 @@ class Subtasks:
             recipient=recipient,
             stem=stem + selection_of(mail_address),
         )
+
+    async def _stem_of(self, payload: Payload, *, has_files: bool) -> str:
+        """Return the digest of a payload, or that with unsorted sets if release 0.10 has used it.
+
+        A run without a journal has no record of its children, so this asks the broker.
+        """
+        stem = _digest(payload, has_files=has_files)
+        is_first_run = self._run.link.current.attempt == 1 and not self._run.is_collecting
+        if is_first_run or has_files or is_plain(payload):
+            return stem
+        with as_iterated():
+            unsorted = _digest(payload, has_files=False)
+        if unsorted == stem:
+            return stem
+        if self._earlier_keys is None:
+            with self._run.waits.work():
+                self._earlier_keys = "\n".join([key async for key in self._child_keys()])
+        return unsorted if unsorted in self._earlier_keys else stem
 
     async def _submit_in_step(self, order: _Submission, step: StepScope) -> _Child:
         keys = (f"{step.stored_key}.{order.stem}.{number}" for number in count(1))
@@ -373,13 +393,21 @@ class Subtasks:
 
     async def _exists(self, key: str) -> bool:
         """Return whether an earlier run has started the child with this key."""
+        async for each in self._child_keys():
+            if each == key:
+                return True
+        return False
+
+    async def _child_keys(self) -> AsyncIterator[str]:
+        """Yield the keys of the children that the broker has."""
         link, after = self._run.link, None
         while True:
-            page = await link.read("TASK.TREE", link.name, {"after": after})
-            if any(node.get("key") == key and not node["parent"] for node in page["tasks"]):
-                return True
+            page = await link.read("TASK.TREE", self._run.store.name, {"after": after})
+            for node in page["tasks"]:
+                if node.get("key") and not node["parent"]:
+                    yield node["key"]
             if not (after := page.get("next")):
-                return False
+                return
 
     async def _give_up_place_when_blocked(self) -> None:
         """Ask for another worker once the children are blocked, and this run cannot end.

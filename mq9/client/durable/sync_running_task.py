@@ -112,6 +112,11 @@ class SyncRunningTask:
         self._snapshot = value
 
     @property
+    def is_replaying(self) -> bool:
+        """Whether an earlier run has passed this point; see `RunningTask.is_replaying`."""
+        return self._task.is_replaying
+
+    @property
     def _is_on_loop(self) -> bool:
         """An `async` function behind a decorator that hides this.
 

@@ -32,7 +32,7 @@ from typing import (
 import msgspec
 
 from mq9.client.data.hidden_fields import is_excluded
-from mq9.client.tasks.inputs import union_members
+from mq9.client.tasks.annotations import union_members
 from mq9.client.tasks.unions import is_record, name_of
 
 SEQUENCES: Final = (list, tuple, set, frozenset, deque)

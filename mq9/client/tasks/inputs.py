@@ -18,20 +18,20 @@ does not fit, the converter raises TaskFailed.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from functools import cached_property, partial
-from types import UnionType
-from typing import Annotated, Any, Final, TypeVar, Union, get_args, get_origin
+from typing import Any, Final, TypeVar
 
 import msgspec
 
 from mq9.client.data.files import File
 from mq9.client.data.message import Message, exact_value
+from mq9.client.tasks.annotations import evaluating, is_pydantic, union_members
 from mq9.client.tasks.received_values import ReceivedType, may_have_long_number
 from mq9.client.tasks.status import TaskFailed
-from mq9.client.tasks.type_hints import IMPORT_ADVICE
 from mq9.client.tasks.unions import Records, competing_records, name_of, only_closest
+from mq9.client.tasks.unread_keys import warn_of_other_spellings
 from mq9.common.files import exact_json
 from mq9.errors import error
 
@@ -59,7 +59,7 @@ def converter(kind: Any) -> Convert:
     if kind is str:
         return _text
     convert, records = _typed_converter(kind, members), record_converters(kind)
-    return partial(_as_closest_record, records, convert) if records else convert
+    return partial(_as_closest_record, kind, records, convert) if records else convert
 
 
 def _typed_converter(kind: Any, members: list[Any]) -> Convert:
@@ -95,12 +95,15 @@ def received_converter(kind: Any) -> Callable[[Any], Any]:
     The converter raises ValueError for a value that does not fit.
     """
     if records := record_converters(kind):
-        return partial(_received_record, records, json_converter(kind))
+        return partial(_received_record, kind, records, json_converter(kind))
     return partial(ReceivedType(kind).convert, convert=value_converter(kind))
 
 
-def _received_record(records: Records, convert: Callable[[bytes], Any], value: Any) -> Any:
+def _received_record(
+    kind: Any, records: Records, convert: Callable[[bytes], Any], value: Any
+) -> Any:
     record = only_closest(records, value, lambda reason: error("INVALID_REQUEST", reason=reason))
+    warn_of_other_spellings(value, record, kind)
     return convert(exact_json.encode(value)) if record is None else record
 
 
@@ -154,9 +157,10 @@ def record_converters(kind: Any) -> Records:
     }
 
 
-def _as_closest_record(records: Records, convert: Convert, message: Message) -> Any:
+def _as_closest_record(kind: Any, records: Records, convert: Convert, message: Message) -> Any:
     value = None if message.has_files else exact_value(message)
     record = only_closest(records, value, lambda reason: TaskFailed(f"invalid input: {reason}"))
+    warn_of_other_spellings(value, record, kind)
     return convert(message) if record is None else record
 
 
@@ -177,45 +181,6 @@ def _first_that_fits(members: list[Any], converters: list[Convert], message: Mes
         except TaskFailed as failure:
             failures.append(failure)
     raise failures[0]
-
-
-def union_members(kind: Any) -> Iterator[Any]:
-    """Yield the types in a union, without their aliases and annotations."""
-    while True:
-        if get_origin(kind) is Annotated:
-            if is_pydantic(kind):
-                break
-            kind = get_args(kind)[0]
-        elif hasattr(kind, "__supertype__"):  # NewType
-            kind = kind.__supertype__
-        elif type(kind).__name__ == "TypeAliasType":  # `type City = str`, from Python 3.12
-            kind = _value_of(kind)
-        else:
-            break
-    if get_origin(kind) in (Union, UnionType):
-        for each in get_args(kind):
-            yield from union_members(each)
-    else:
-        yield kind
-
-
-@contextmanager
-def _evaluating(kind: Any) -> Iterator[None]:
-    """Turn a NameError into advice while Python evaluates a lazy annotation.
-
-    Python evaluates the fields of a class and the value of an alias when they are first needed.
-    """
-    try:
-        yield
-    except NameError as failure:
-        raise error(
-            "INVALID_REQUEST", reason=f"cannot read a type in {kind}: {failure}; {IMPORT_ADVICE}"
-        ) from None
-
-
-def _value_of(alias: Any) -> Any:
-    with _evaluating(alias):
-        return alias.__value__
 
 
 def _text(message: Message) -> str:
@@ -248,7 +213,7 @@ class _TypedConverter:
             self.from_json = adapter.validate_json
             self.from_value = lambda value: adapter.validate_python(exact_json.for_program(value))
             return
-        with _evaluating(kind):
+        with evaluating(kind):
             self.from_json = msgspec.json.Decoder(
                 kind, dec_hook=_validate, float_hook=exact_json.parse_for_program
             ).decode
@@ -349,23 +314,6 @@ def _validate(kind: Any, value: Any) -> Any:
     if issubclass(kind, float) and isinstance(value, int | float | str):
         return kind(float(value))
     return value
-
-
-def is_pydantic(kind: Any) -> bool:
-    """Return whether a type is or contains one that only pydantic can validate."""
-    if kind is File:
-        return False
-    if hasattr(kind, "__get_pydantic_core_schema__") or hasattr(kind, "__pydantic_validator__"):
-        return True
-    if type(kind).__name__ == "TypeAliasType":
-        return is_pydantic(_value_of(kind))
-    if hasattr(kind, "__supertype__"):
-        return is_pydantic(kind.__supertype__)
-    metadata = getattr(kind, "__metadata__", ())
-    packages = (type(each).__module__.partition(".")[0] for each in metadata)
-    if any(package in ("pydantic", "annotated_types") for package in packages):
-        return True
-    return any(map(is_pydantic, get_args(kind)))
 
 
 def is_unknown_to_pydantic(kind: Any) -> bool:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9.client.tasks.inputs import is_pydantic
+from mq9.client.tasks.annotations import is_pydantic
 from mq9.common.config.limits import QUESTION_FORM_BYTES_MAX
 from mq9.common.files import exact_json
 from mq9.protocol.schema_fields import list_at, resolved

@@ -26,6 +26,7 @@ from typing import Any, Final
 
 from msgspec import inspect
 
+from mq9.client.tasks.unread_keys import warn_of_other_spellings
 from mq9.common.files.exact_json import (
     LongFloat,
     must_be_exact,
@@ -52,6 +53,7 @@ class ReceivedType:
     """The type of an input, a signal, an answer or a result."""
 
     def __init__(self, kind: Any) -> None:
+        self._kind = kind
         self._root = _node_of(kind)
         self._fields: dict[int, dict[str, inspect.Type]] = {}  # by the id of their node
 
@@ -61,12 +63,14 @@ class ReceivedType:
         """Return `convert` of the value, or of a changed copy. Raises ValueError."""
         exact = self._walk(value, self._root, "$", _exact_number) if checks_numbers else value
         try:
-            return convert(exact)
+            result = convert(exact)
         except ValueError:
             usual = self._walk(exact, self._root, "$", _usual_form)
             if usual is exact:
                 raise
-        return convert(usual)
+            result = convert(usual)
+        warn_of_other_spellings(value, result, self._kind)
+        return result
 
     def _walk(
         self,

@@ -6,13 +6,19 @@ suggest that the key was meant for the field, which then keeps its default witho
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Mapping
+from functools import lru_cache
 from typing import Any, Final, NamedTuple, get_args
 
 import msgspec
 
 from mq9.client.tasks import declared_types as declared
+from mq9.client.tasks.unions import name_of
 
+log = logging.getLogger("mq9.client")
+
+_WARNINGS_MAX: Final = 1024  # The client remembers so many, to give each only once.
 _PLAIN: Final = (str, int, float, bool, Any, ...)
 
 
@@ -20,6 +26,7 @@ class Gap(NamedTuple):
     """The object at `place`, such as `$.guests[0]`, has the keys `unknown` and lacks `missing`."""
 
     place: str
+    owner: str  # The name of its class.
     missing: list[str]
     unknown: list[str]
 
@@ -35,8 +42,38 @@ class _Field(NamedTuple):
 class _Record(NamedTuple):
     """The fields of a class. `keys` are all that it reads, and None if it keeps any key."""
 
+    name: str
     fields: list[_Field]
     keys: frozenset[str] | None
+
+
+def warn_of_other_spellings(json: Any, result: Any, kind: Any) -> None:
+    """Warn of each field that keeps its default beside a key such as `dryRun` for `dry_run`.
+
+    The key is not taken, because that would change the input of an open task in its next replay.
+    """
+    if not isinstance(json, dict | list):
+        return
+    for gap in gaps_in(json, result, kind):
+        unknown = {_letters_of(key): key for key in gap.unknown}
+        for name in gap.missing:
+            if (key := unknown.get(_letters_of(name))) is not None:
+                _warn_once(gap.owner, name, key)
+
+
+def _letters_of(name: str) -> str:
+    return name.replace("_", "").lower()
+
+
+@lru_cache(maxsize=_WARNINGS_MAX)
+def _warn_once(owner: str, name: str, key: str) -> None:
+    log.warning(
+        "the field `%s` of %s keeps its default, although the value has the key `%.100s`: rename "
+        "one of them, or give the field an alias",
+        name,
+        owner,
+        key,
+    )
 
 
 def gaps_in(json: Any, result: Any, kind: Any, place: str = "$") -> Iterator[Gap]:
@@ -77,7 +114,7 @@ def _gaps_of_record(
         filled = getattr(result, "model_fields_set", ())
         moved = {each.keys[0] for each in record.fields if each.name in filled}
         if missing := [key for key in missing if key not in moved]:
-            yield Gap(place, missing, [key for key in json if key not in record.keys])
+            yield Gap(place, record.name, missing, [key for key in json if key not in record.keys])
     for field in record.fields:
         key = field.keys[0]
         if isinstance(item := json.get(key), dict | list):
@@ -110,11 +147,15 @@ def _record_of(member: Any) -> _Record:
         return _record_of_model(kind, types)
     if not issubclass(kind, msgspec.Struct):
         return _Record(
-            [_Field(name, (name,), each) for name, each in types.items()], frozenset(types)
+            name_of(member),
+            [_Field(name, (name,), each) for name, each in types.items()],
+            frozenset(types),
         )
     keys = dict(zip(kind.__struct_fields__, kind.__struct_encode_fields__, strict=True))
     fields = [_Field(name, (key,), types[name]) for name, key in keys.items()]
-    return _Record(fields, frozenset({*keys.values(), kind.__struct_config__.tag_field}))
+    return _Record(
+        name_of(member), fields, frozenset({*keys.values(), kind.__struct_config__.tag_field})
+    )
 
 
 def _record_of_model(kind: Any, types: dict[str, Any]) -> _Record:
@@ -127,8 +168,8 @@ def _record_of_model(kind: Any, types: dict[str, Any]) -> _Record:
         keys = _keys_of_alias(field.validation_alias or field.alias or name)
         fields.append(_Field(name, (*keys, name) if takes_names else keys, types.get(name, Any)))
     if config.get("extra") == "allow":
-        return _Record(fields, None)
-    return _Record(fields, frozenset(key for field in fields for key in field.keys))
+        return _Record(name_of(kind), fields, None)
+    return _Record(name_of(kind), fields, frozenset(key for field in fields for key in field.keys))
 
 
 def _keys_of_alias(alias: Any) -> tuple[str, ...]:
