@@ -185,7 +185,9 @@ class Inbox:
         The FETCH has its own task, which continues if the program stops waiting, because a message
         may be on its way.
         """
+        waits_too_long = self._reply_due_s > time.monotonic() + limit.left_s
         if self._fetching is None or self._fetching.done():
+            waits_too_long = False
             wait_s = min(WAIT_S, limit.left_s)
             self._reply_due_s = time.monotonic() + wait_s
             self._fetching = asyncio.create_task(self._fetch(wait_s))
@@ -193,7 +195,7 @@ class Inbox:
         fetching = self._fetching
         if limit.timeout_s is None:
             await asyncio.wait([fetching])
-        elif self._reply_due_s > time.monotonic() + limit.left_s + GRACE_S:
+        elif waits_too_long:
             # The FETCH of an earlier call waits at the broker for longer than this call may.
             await asyncio.wait([fetching], timeout=limit.left_s)
         else:
