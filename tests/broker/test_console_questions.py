@@ -114,9 +114,7 @@ def test_click_answers_only_the_question_at_which_it_was_aimed(
     assert _state(boss, newer) == "input-required"
 
 
-def test_form_sends_what_it_shows_and_gets_it_back_after_a_refusal(
-    tab: Browser, boss: RawClient
-) -> None:
+def test_form_sends_what_it_shows_and_keeps_it(tab: Browser, boss: RawClient) -> None:
     fields = {
         "amount": {"type": "string"},
         "dry_run": {"type": "boolean", "default": True},
