@@ -234,7 +234,9 @@ public sealed partial class Mq9Client
             return null;
         }
         var literal = Values.Literal.Encode(message.Value, []).Span;
-        return literal.SequenceEqual((byte[])frozen.Value!) ? null : Encoding.UTF8.GetString(literal);
+        return literal.SequenceEqual((byte[])frozen.Value!)
+            ? null
+            : Encoding.UTF8.GetString(literal);
     }
 
     /// <summary>The agent of a subtask is chosen when the broker stores it, so its files stay with the parent.</summary>

@@ -42,7 +42,9 @@ public interface IMq9Client
         CancellationToken cancellationToken = default
     );
 
-    /// <summary>Signals the task with the id in the options, and starts it if there is none.</summary>
+    /// <summary>
+    /// Signals the task with the id in the options, and starts it if there is none.
+    /// </summary>
     Task<IMq9Task> SignalOrSubmitAsync(
         string mailAddress,
         object? payload,
@@ -77,7 +79,9 @@ public interface IMq9Client
     );
 }
 
-/// <summary>The calls of <see cref="Mq9Task"/> that follow a task, for an <see cref="IMq9Client"/>.</summary>
+/// <summary>
+/// The calls of <see cref="Mq9Task"/> that follow a task, for an <see cref="IMq9Client"/>.
+/// </summary>
 public interface IMq9Task
 {
     /// <inheritdoc cref="Mq9Task.Id"/>

@@ -12,9 +12,8 @@ internal static class JsonEdits
     public static string? WithItems(JsonElement array, Func<JsonElement, int, string?> edit)
     {
         var edited = array.EnumerateArray().Select(edit).ToList();
-        return edited.TrueForAll(text => text is null)
-            ? null
-            : ArrayOf(array.EnumerateArray().Zip(edited, (item, text) => text ?? item.GetRawText()));
+        var texts = array.EnumerateArray().Zip(edited, (item, text) => text ?? item.GetRawText());
+        return edited.TrueForAll(text => text is null) ? null : ArrayOf(texts);
     }
 
     public static string? WithFields(

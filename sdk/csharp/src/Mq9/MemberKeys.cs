@@ -56,7 +56,9 @@ internal sealed class MemberKeys(
             (JsonValueKind.Array, JsonTypeInfoKind.Enumerable) => JsonEdits.WithItems(
                 json,
                 (item, index) =>
-                    NeedsVisit(item) ? Changed(item, contract.ElementType!, $"{path}[{index}]") : null
+                    NeedsVisit(item)
+                        ? Changed(item, contract.ElementType!, $"{path}[{index}]")
+                        : null
             ),
             (JsonValueKind.Object, JsonTypeInfoKind.Dictionary) => JsonEdits.WithFields(
                 json,
@@ -94,7 +96,7 @@ internal sealed class MemberKeys(
         var discriminator = declared.PolymorphismOptions?.TypeDiscriminatorPropertyName;
         var usesAllKeys = contract.Properties.Any(each => each.IsExtensionData);
         var unknown = keys.FindAll(key =>
-            !usesAllKeys && !members.ContainsKey(key) && key != discriminator && key is not ['$', ..]
+            !(usesAllKeys || members.ContainsKey(key) || key == discriminator || key is ['$', ..])
         );
         var renamed = unknown is [] ? [] : Renamed(contract, keys, unknown, path);
         return JsonEdits.WithFields(
@@ -103,7 +105,8 @@ internal sealed class MemberKeys(
             {
                 var name = renamed.GetValueOrDefault(key, key);
                 var member = members.GetValueOrDefault(name);
-                var type = member is { CustomConverter: null } ? member.PropertyType : null;
+                var isPlain = member is { CustomConverter: null } && IsRead(member);
+                var type = isPlain ? member!.PropertyType : null;
                 return (name, ChangedField(name, value, type, path));
             }
         );

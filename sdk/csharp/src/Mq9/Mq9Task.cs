@@ -243,14 +243,20 @@ public sealed partial class Mq9Task : IMq9Task
 
     /// <summary>Waits like <c>ResultAsync</c>, and returns the result as a stream: a file, text as UTF-8, or JSON.</summary>
     /// <remarks><see cref="Message.Open"/> describes the errors of the stream.</remarks>
-    public async Task<Stream> OpenResultAsync(
+    public Task<Stream> OpenResultAsync(
         TimeSpan? timeout = null,
         CancellationToken cancellationToken = default
+    ) => OpenAsync(_client, timeout, cancellationToken);
+
+    private async Task<Stream> OpenAsync(
+        Mq9Client reader,
+        TimeSpan? timeout,
+        CancellationToken cancellationToken
     )
     {
         var status = await WaitCompletedAsync(timeout, cancellationToken).ConfigureAwait(false);
         return status.ResultObject
-            ? new Download(_client, ObjectOf(status))
+            ? new Download(reader, ObjectOf(status))
             : new MemoryStream(Values.ContentOf(status.Result).Content, writable: false);
     }
 
@@ -262,7 +268,9 @@ public sealed partial class Mq9Task : IMq9Task
         CancellationToken cancellationToken = default
     )
     {
-        using var content = await OpenResultAsync(timeout, cancellationToken).ConfigureAwait(false);
+        var limited = _client.Until(Clock.EndOf(timeout));
+        using var content = await OpenAsync(limited, timeout, cancellationToken)
+            .ConfigureAwait(false);
         await Download.SaveAsync(content, path, cancellationToken).ConfigureAwait(false);
     }
 

@@ -52,7 +52,10 @@ public sealed record AskOptions
                 },
             };
 
-    /// <summary>What the broker gets, or null. Of a sealed task, it may know only the time and the approvers.</summary>
+    /// <summary>
+    /// What the broker gets, or null. Of a sealed task, it may know only the time and the
+    /// approvers.
+    /// </summary>
     internal JsonObject? ForBroker(Values values, bool isSealed)
     {
         if (_hasDefault && (isSealed || Timeout is null))

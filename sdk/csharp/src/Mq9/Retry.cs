@@ -76,8 +76,8 @@ internal static class ReplyTokens
 /// <summary>The attempts of one call.</summary>
 /// <remarks>
 /// A call has one deadline. Until then, the client retries an attempt that fails because the broker cannot answer at the moment.
-/// Retries are safe: SEND has an mq9-msg-id, and repeating another command changes nothing. For a request of a run, the
-/// deadline begins again as long as the run lasts.
+/// Retries are safe: SEND has an mq9-msg-id, and repeating another command changes nothing.
+/// For a request of a run, the deadline begins again as long as the run lasts.
 /// </remarks>
 internal sealed class Attempts(TimeSpan timeout, Congestion congestion, CancellationToken caller)
 {

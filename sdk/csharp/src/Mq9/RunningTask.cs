@@ -50,13 +50,17 @@ public sealed partial class RunningTask
     /// <summary>Whether this or an earlier run has saved a value other than null.</summary>
     public bool HasSnapshot => ReadSnapshot() is not null;
 
-    /// <summary>Whether an earlier run has passed this code, for example to log only once.</summary>
+    /// <summary>
+    /// Whether an earlier run has passed this code, for example to log only once.
+    /// </summary>
     /// <remarks>It is false inside a step. No durable call may depend on it.</remarks>
     public bool IsReplaying =>
         Scope.StepOf(this) is null
         && ((_collecting ?? _run) is { IsRepeating: true } || IsBeforeEarlierQuestion);
 
-    /// <summary>Without a journal, only the questions show how far an earlier run has come.</summary>
+    /// <summary>
+    /// Without a journal, only the questions show how far an earlier run has come.
+    /// </summary>
     private bool IsBeforeEarlierQuestion =>
         _run is not { HasNewWork: true, Waits.IsDurable: true }
         && _snapshot.Answered.Exists(each => !each.IsUsed && !each.IsSaved);
@@ -227,8 +231,8 @@ public sealed partial class RunningTask
     /// <summary>Asks the caller, and returns the answer.</summary>
     /// <remarks>
     /// The first call ends the run. When the answer has arrived, the function starts again, and this call returns it. Without
-    /// <see cref="AskOptions.Name"/>, the question must be the same in each run. After an answer that does not have the type,
-    /// the task asks again with the reason.
+    /// <see cref="AskOptions.Name"/>, the question must be the same in each run.
+    /// After an answer that does not have the type, the task asks again with the reason.
     /// </remarks>
     [OverloadResolutionPriority(1)]
     public Task<T> AskAsync<T>(object? question, CancellationToken cancellationToken = default) =>
@@ -423,7 +427,7 @@ public sealed partial class RunningTask
                     "SaveAsync cannot be inside a fan-out or a timeout: call it before or after"
                 );
             }
-            _snapshot.Value = Client.Values.ToJson(snapshot, "snapshot");
+            _snapshot.Value = Client.Values.ForSnapshots.ToJson(snapshot, "snapshot");
 
             // A run that starts from the snapshot does not pass the questions before it.
             (_lastAnswer, _namedAnswers) = (null, []);

@@ -51,7 +51,9 @@ public sealed record TaskStep(
     object? Result
 )
 {
-    /// <summary>Who has given the answer in a step of the kind answer, if it has a record.</summary>
+    /// <summary>
+    /// Who has given the answer in a step of the kind answer, if it has a record.
+    /// </summary>
     public Answered? Answered { get; init; }
 
     private static readonly string[] ValueFields =

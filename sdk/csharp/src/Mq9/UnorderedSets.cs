@@ -2,6 +2,7 @@ using System.Collections;
 using System.Collections.Frozen;
 using System.Collections.Immutable;
 using System.Text.Json;
+using System.Text.Json.Serialization;
 using System.Text.Json.Serialization.Metadata;
 
 namespace Mq9;
@@ -25,6 +26,11 @@ internal sealed class UnorderedSets(JsonSerializerOptions options)
     /// <summary>Returns the new JSON of a value, or null if it stays as it is.</summary>
     public string? Sorted(JsonElement json, object? value)
     {
+        // A reference must stay behind the object that it names.
+        if (options.ReferenceHandler == ReferenceHandler.Preserve)
+        {
+            return null;
+        }
         if (value is null || !options.TryGetTypeInfo(value.GetType(), out var contract))
         {
             return null;

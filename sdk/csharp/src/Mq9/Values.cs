@@ -1,4 +1,5 @@
 using System.Buffers;
+using System.Collections;
 using System.Collections.Concurrent;
 using System.Diagnostics.CodeAnalysis;
 using System.Text;
@@ -106,6 +107,11 @@ internal sealed class Values
     /// <summary>The rules with which release 0.10 has written payloads and questions.</summary>
     public Values Literal => field ??= new(_given) { IsLiteral = true };
 
+    /// <summary>
+    /// A set keeps its order here, so that the next run continues as this one does.
+    /// </summary>
+    public Values ForSnapshots => field ??= new(_given) { KeepsOrder = true };
+
     /// <summary>The rules for an answer that no run has read: they refuse typing errors.</summary>
     public Values ForNewAnswers => field ??= new(_given) { RefusesTypos = true };
 
@@ -113,6 +119,8 @@ internal sealed class Values
     public Log? Log { get; init; }
 
     private bool RefusesTypos { get; init; }
+
+    private bool KeepsOrder { get; init; }
 
     /// <summary>A set keeps the order that it has, and a value does not name its type.</summary>
     private bool IsLiteral { get; init; }
@@ -318,6 +326,18 @@ internal sealed class Values
             ? TypeInfo(type)
             : _writers.GetOrAdd(type, each => NamingBaseOf(each) ?? TypeInfo(each));
 
+    /// <summary>
+    /// A program can have declared a list of a derived type as one of its base. As objects, the
+    /// items are written with their names.
+    /// </summary>
+    private object? WithNamedItems(object? value) =>
+        _hasReflection
+        && value is IList items
+        && TypeInfo(value.GetType()).ElementType is { } element
+        && WriterOf(element).Type != element
+            ? items.Cast<object?>().ToArray()
+            : value;
+
     [UnconditionalSuppressMessage(
         "Trimming",
         "IL2070",
@@ -347,8 +367,7 @@ internal sealed class Values
         {
             return _options.TryGetTypeInfo(type, out var contract) ? contract : null;
         }
-        catch (Exception failure)
-            when (failure is InvalidOperationException or NotSupportedException or ArgumentException)
+        catch (SystemException)
         {
             return null; // a base type needs no JSON form of its own
         }
@@ -376,7 +395,9 @@ internal sealed class Values
     }
 
     /// <summary>Whether a member takes a key in another spelling.</summary>
-    /// <remarks>A program with its own options has chosen its names, so it gets a warning.</remarks>
+    /// <remarks>
+    /// A program with its own options has chosen its names, so it gets a warning.
+    /// </remarks>
     private bool Takes(JsonPropertyInfo member, string key)
     {
         if (_given is not null && _misspelled.TryAdd(member, true))
@@ -408,12 +429,13 @@ internal sealed class Values
         using var writer = new Utf8JsonWriter(buffer, Writing);
         try
         {
+            value = WithNamedItems(value);
             JsonSerializer.Serialize(
                 writer,
                 value,
                 WriterOf(value is null or JsonNode ? typeof(JsonNode) : value.GetType())
             );
-            var mayHaveSets = !IsLiteral && buffer.WrittenSpan.Contains((byte)'[');
+            var mayHaveSets = !(IsLiteral || KeepsOrder) && buffer.WrittenSpan.Contains((byte)'[');
             var json = mayHaveSets ? TryParse(buffer.WrittenSpan) : null;
             return json is not null && Sorted(json.Value, value) is { } sorted
                 ? Encoding.UTF8.GetBytes(sorted)

@@ -63,7 +63,7 @@ public sealed partial class Mq9Client
     /// <summary>Sets or replaces the webhook of a mailbox, for certain events.</summary>
     /// <param name="mailAddress">That of the owner.</param>
     /// <param name="url">What the broker calls.</param>
-    /// <param name="events"><c>mailbox.work_waiting</c>, <c>task.question_asked</c> or both.</param>
+    /// <param name="events">mailbox.work_waiting, task.question_asked or both.</param>
     /// <param name="consoleUrl">A question is announced with a link into this console.</param>
     /// <param name="secret">Without one, the mailbox keeps its secret, or gets a new one.</param>
     /// <param name="cancellationToken">Ends the call.</param>

@@ -39,7 +39,8 @@ internal static class Approvals
     {
         List<Answered?> seen = [];
         var yes = new AnswerBy("ana", true) { Groups = ["finance"], OnBehalfOf = "Bob" };
-        var outcome = await new Simulation { Answers = { ["Pay?"] = [yes] } }.RunAsync(PayAsync, "");
+        var simulation = new Simulation { Answers = { ["Pay?"] = [yes] } };
+        var outcome = await simulation.RunAsync(PayAsync, "");
         Equal(outcome.Result<bool>(), true);
         Equal(seen[0], new("ana", seen[0]!.Time!.Value, "Bob", IsDefault: false));
         Equal(seen[1], seen[0]);
@@ -47,7 +48,8 @@ internal static class Approvals
         async Task<bool> PayAsync(RunningTask task, CancellationToken stop)
         {
             Equal(task.LastAnswer(), null);
-            await task.ApproveAsync("Pay?", new() { Name = name, Approvers = ["group:finance"] }, stop);
+            var options = new ApproveOptions { Name = name, Approvers = ["group:finance"] };
+            await task.ApproveAsync("Pay?", options, stop);
             seen.Add(task.LastAnswer());
             await task.ApproveAsync("Tell?", new() { Timeout = Day }, stop);
             Equal(task.LastAnswer()!.IsDefault, true);

@@ -18,7 +18,9 @@ internal static class DeclaredValues
         SetsHaveAFixedOrder();
     }
 
-    /// <summary>The first attempt submits what release 0.10 has written for the same values.</summary>
+    /// <summary>
+    /// The first attempt submits what release 0.10 has written for the same values.
+    /// </summary>
     public static async Task OlderSubtasksAsync(Mq9Client client, string box)
     {
         var (child, calls) = (await client.MailboxCreateAsync(), 0);
@@ -91,6 +93,7 @@ internal static class DeclaredValues
     {
         Equal(Read<Payment>(Write(new Card("4111"))), new Card("4111"));
         Equal(Read<Card>(Write(new Card("4111"))), new("4111"));
+        Equal(Read<Payment[]>(Write(new List<Card> { new("4111") }))[0], new Card("4111"));
         Equal(Read<IRefund>(Write(new Voucher(5))), new Voucher(5));
         Equal(Read<Payment>("""{"digits": "4111", "$type": "card"}"""), new Card("4111"));
     }
@@ -108,6 +111,8 @@ internal static class DeclaredValues
         var descending = Comparer<string>.Create((one, other) => string.CompareOrdinal(other, one));
         Equal(Write(new SortedSet<string>(names, descending)), """["c","b","a"]""");
         Equal(Write(names), """["c","a","b"]""");
+        var saved = Values.Default.ForSnapshots.ToJson(names.ToHashSet(), "snapshot");
+        Equal(saved.GetRawText(), Write(names));
     }
 
     private static T Read<T>(string json) => Values.Default.Convert<T>(JsonElement.Parse(json));

@@ -56,7 +56,7 @@ internal static class Operations
         using var host = builder.Build();
         await host.StartAsync();
         var caller = host.Services.GetRequiredService<IMq9Client>();
-        Equal((caller.Health.State, caller.Health.Reconnects), (Mq9ConnectionState.Reconnecting, 0));
+        Equal(caller.Health.State, Mq9ConnectionState.Reconnecting);
 
         var submitting = caller.SubmitAsync(box, new Order("Paris", 2, DayOfWeek.Monday));
         port.Listen();

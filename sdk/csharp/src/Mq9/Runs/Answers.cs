@@ -9,7 +9,9 @@ internal sealed class Answers<T>(Values values, AskOptions options, JsonElement 
     /// <summary>The refusal that says nothing about the answer.</summary>
     public const string Unfit = "the answer does not fit the question";
 
-    /// <summary>The value for the row of an answer that no run has read, with its verdict.</summary>
+    /// <summary>
+    /// The value for the row of an answer that no run has read, with its verdict.
+    /// </summary>
     /// <remarks>
     /// A text is replaced by its JSON if only that fits, so that each later run reads the same.
     /// </remarks>

@@ -124,7 +124,9 @@ internal sealed class Subtasks(Run run)
     }
 
     /// <summary>The message as release 0.10 has written it, if that has submitted it.</summary>
-    /// <remarks>The key of a child has the hash of its payload, which shows the order of sets.</remarks>
+    /// <remarks>
+    /// The key of a child has the hash of its payload, which shows the order of sets.
+    /// </remarks>
     private async Task<Outgoing> InRecordedFormAsync(Outgoing input, CancellationToken cancellation)
     {
         var hasHash = input.Options is { Name: null, MsgId: null or "" };

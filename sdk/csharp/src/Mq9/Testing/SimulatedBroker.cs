@@ -72,7 +72,9 @@ internal sealed class SimulatedTask(string name)
 
     public RequestBody? LastUpdate { get; set; }
 
-    /// <summary>The value of the message for the next run, and the headers that the broker adds.</summary>
+    /// <summary>
+    /// The value of the message for the next run, and the headers that the broker adds.
+    /// </summary>
     public (object? Value, Dictionary<string, string> Headers)? Next { get; set; }
 
     public List<TaskStep> Steps() => [.. TaskStep.AllIn(Rows)];

@@ -555,9 +555,13 @@ public sealed class Task permits Subtask {
 
     /** Returns the result as a stream, with a deadline for the end of the task. */
     public InputStream openResult(Duration timeout) {
+        return openResult(client, timeout);
+    }
+
+    private InputStream openResult(Commands reader, Duration timeout) {
         TaskStatus status = awaitCompleted(timeout);
         if (status.resultObject()) {
-            return new Download(client, ObjectReference.from(status.result()));
+            return new Download(reader, ObjectReference.from(status.result()));
         }
         return new ByteArrayInputStream(
                 Bytes.utf8(
@@ -576,7 +580,8 @@ public sealed class Task permits Subtask {
 
     /** Writes the result to a file, with a deadline for the end of the task. */
     public void saveResult(Path file, Duration timeout) throws IOException {
-        Download.save(openResult(timeout), file);
+        Download.save(
+                openResult(client.until(System.nanoTime() + timeout.toNanos()), timeout), file);
     }
 
     <T> T result(Type type, Duration timeout) {
@@ -1011,10 +1016,9 @@ public sealed class Task permits Subtask {
                     "the task is sealed: an answer needs the complete id that `submit` has returned");
         }
         Map<String, String> headers =
-                new HashMap<>(
-                        Map.of("mq9-task", task, "mq9-if-generation", Long.toString(generation)));
+                Map.of("mq9-task", task, "mq9-if-generation", Long.toString(generation));
         if (!person.isEmpty()) {
-            headers.put("mq9-on-behalf-of", person);
+            options.header("mq9-on-behalf-of", person); // this refuses a line break
         }
         client.post(client.names.known(address), payload, options, headers, head);
         return true;

@@ -108,8 +108,22 @@ public final class TaskGroup {
     }
 
     private <T> List<T> results(Type type, Duration timeout) {
-        Map<Integer, T> results = new TreeMap<>();
         Ends ends = new Ends(timeout);
+        try {
+            return results(type, ends);
+        } catch (Mq9Exception.UnavailableError outage) {
+            if (!outage.isRetryable()
+                    || outage instanceof Mq9Exception.RequestTimeout
+                    || !ends.remaining().isZero()) {
+                throw outage;
+            }
+            throw new Mq9Exception.RequestTimeout(
+                    "TIMEOUT", "not all results before the deadline: " + outage.text());
+        }
+    }
+
+    private <T> List<T> results(Type type, Ends ends) {
+        Map<Integer, T> results = new TreeMap<>();
         for (List<Task> tasks = ends.read(); tasks != null; tasks = ends.read()) {
             List<T> values =
                     Parallel.map(
