@@ -1,9 +1,11 @@
 // The peer of test_value_pairs.py in C#.
+using System.Text.Json.Serialization;
 using Mq9;
 
 await using var client = await Mq9Client.ConnectAsync();
 Serve<object?>("any");
 Serve<Order>("order");
+Serve<Cart>("cart");
 await Task.Delay(Timeout.Infinite);
 
 void Serve<T>(string name)
@@ -38,3 +40,14 @@ async Task<object?> CallAsync<T>(RunningTask job, CancellationToken stop)
 }
 
 record Order(long Account, double Ratio, bool Paid, DateTimeOffset Due, List<string> Items);
+
+record Cart(HashSet<string> Tags, Payment Payment, bool DryRun = false);
+
+[JsonPolymorphic(TypeDiscriminatorPropertyName = "kind")]
+[JsonDerivedType(typeof(Card), "card")]
+[JsonDerivedType(typeof(Wallet), "wallet")]
+record Payment;
+
+record Card(string Digits) : Payment;
+
+record Wallet(string Owner) : Payment;

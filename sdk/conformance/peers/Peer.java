@@ -1,10 +1,31 @@
 // The peer of test_value_pairs.py in Java.
+import com.google.gson.*;
+import com.google.gson.annotations.JsonAdapter;
+import java.lang.reflect.Type;
 import java.time.ZonedDateTime;
 import java.util.List;
+import java.util.Set;
 import mq9.*;
 
 class Peer {
     record Order(long account, double ratio, boolean paid, ZonedDateTime due, List<String> items) {}
+
+    record Cart(Set<String> tags, Payment payment, boolean dryRun) {}
+
+    @JsonAdapter(PaymentReader.class)
+    interface Payment {}
+
+    record Card(String kind, String digits) implements Payment {}
+
+    record Wallet(String kind, String owner) implements Payment {}
+
+    static class PaymentReader implements JsonDeserializer<Payment> {
+        @Override
+        public Payment deserialize(JsonElement json, Type type, JsonDeserializationContext context) {
+            boolean isCard = json.getAsJsonObject().get("kind").getAsString().equals("card");
+            return context.deserialize(json, isCard ? Card.class : Wallet.class);
+        }
+    }
 
     record Seen(Object input, Object step, Object signal, Object answer) {}
 
@@ -43,6 +64,7 @@ class Peer {
     public static void main(String[] args) throws Exception {
         Client client = Mq9.connect();
         serve(client, "any", Object.class);
+        serve(client, "cart", Cart.class);
         serve(client, "order", Order.class).join();
     }
 }
