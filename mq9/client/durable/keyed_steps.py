@@ -189,7 +189,7 @@ class KeyedSteps:
     def last_question_position(self) -> int:
         """Return where the journal has the latest question of any run, or else 0."""
         replay = self._run.replay
-        records = [*replay.journal.records.values(), *(each.record for each in replay._calls)]
+        records = [*replay.journal.records.values(), *(each.record for each in replay.calls)]
         questions = (each.began for each in records if each and each.began.kind == ANSWER)
         return max((each.id for each in questions), default=0)
 

@@ -157,7 +157,7 @@ class SupervisedSteps:
         def has_not_succeeded(call: Call) -> bool:
             return call.record is None or not call.record.has_succeeded
 
-        return list(takewhile(has_not_succeeded, reversed(self._run.replay._calls)))
+        return list(takewhile(has_not_succeeded, reversed(self._run.replay.calls)))
 
     def repeat(self, calls: Iterable[Call]) -> None:
         """Let these failed calls run again in the next attempt, if this one fails."""

@@ -122,7 +122,7 @@ class Replay:
         self._unstored: set[Call] = set()
         self._has_stalled = False
         self._patches: dict[str, bool] = {}
-        self._calls: list[Call] = []  # All calls since the last snapshot, in their order.
+        self.calls: list[Call] = []  # All calls since the last snapshot, in their order.
         self._delivered: set[Call] = set()
         # The failed and the canceled calls, each with the number of calls before its failure.
         self._failures: dict[Call, int] = {}
@@ -145,7 +145,7 @@ class Replay:
         call.number = self._call_count = self._call_count + 1
         self.matcher.on_call(call)
         self.open[call] = self._held[call] = None
-        self._calls.append(call)
+        self.calls.append(call)
         if (record := self.matcher.equal(call)) is not None:
             self._take_equal(call, record)
             return
@@ -181,7 +181,7 @@ class Replay:
             if not call.keyed:
                 heapq.heappush(self._canceled[_topic_of(call)], (call.number, call))
             return
-        self._failures[call] = len(self._calls)
+        self._failures[call] = len(self.calls)
         if record.dropped is None:
             was_received = record.ended is not None and record.ended.at <= self._last_after
             recurs = self.journal.repeats_void_drop(record, self.position)
@@ -281,7 +281,7 @@ class Replay:
         self._delivered.add(call)
         self.matcher.on_delivered(call, position)
         if has_error(call):
-            self._failures[call] = len(self._calls)
+            self._failures[call] = len(self.calls)
         return call
 
     def patience_ms(self) -> int | None:
@@ -670,10 +670,10 @@ class Replay:
         self.journal.last_saved = self._last
         self.matcher = Matcher(self.journal)
         self._patches = {name: True for name, is_new in self._patches.items() if is_new}
-        for each in (self._expected, self._calls, self._delivered, self._failures, self._canceled):
+        for each in (self._expected, self.calls, self._delivered, self._failures, self._canceled):
             each.clear()
         for call in self.open:
-            self._calls.append(call)
+            self.calls.append(call)
             if call.record is not None:
                 self.matcher.keys.reserve(call.record.began)
                 self._events.append(replace(call.record.began, after=0, cause=0, optional=True))
@@ -716,7 +716,7 @@ class Replay:
 
         causes = set(causes)
         received = {each for each in self._delivered if not (defers and is_backoff(each))}
-        void = unhandled_failures(self._failures, self._calls, received, causes)
+        void = unhandled_failures(self._failures, self.calls, received, causes)
         if defers:
             void += deferred_failures(self._failures, causes, unnamed)
         void += agents
@@ -737,14 +737,14 @@ class Replay:
         There is at most one, because its row carries the voids, and an operator's retry finds the
         final ones only in the last row. `agents` have raised the errors of frameworks.
         """
-        notice = reaction_notice(self._calls, again)
+        notice = reaction_notice(self.calls, again)
         if notice is not None or self.missing() is not None:
             return notice
-        is_idle = is_long_idle(self._calls, self.journal.last, attempt)
+        is_idle = is_long_idle(self.calls, self.journal.last, attempt)
         if is_idle and agents and not again:
             return kept_agent_notice(agents[-1])
         if defers:
-            return kept_error_notice(self._calls, set(again), self.journal.last, is_idle=is_idle)
+            return kept_error_notice(self.calls, set(again), self.journal.last, is_idle=is_idle)
         return None
 
 
