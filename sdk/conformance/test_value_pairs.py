@@ -69,7 +69,7 @@ ORDER = {
 CART_LANGUAGES = ("python",)  # their peers have the kind `cart`
 TAGS = [f"tag{number}" for number in range(9)]
 PAYMENTS = ({"kind": "card", "digits": "4242"}, {"kind": "wallet", "owner": "Ana"})
-CART = {"tags": TAGS[::-1], "payment": PAYMENTS[0]}
+CART: dict[str, Any] = {"tags": TAGS[::-1], "payment": PAYMENTS[0]}
 
 
 def start_peer(language: str, url: str, scratch: Path, log: Path) -> subprocess.Popen[bytes]:
@@ -239,7 +239,7 @@ async def echoed(client: mq9.Client, language: str, kind: str, value: Any) -> di
 async def test_spelling_of_names(client: mq9.Client, logs: dict[str, Path]) -> None:
     """A key in another spelling arrives, or an error or a warning names its field."""
     unpaid = {key: value for key, value in ORDER.items() if key != "paid"}
-    ways = [
+    ways: list[tuple[str, tuple[str, dict[str, Any]], str]] = [
         *product(LANGUAGES, [("order", unpaid)], spellings("paid")),
         *product(CART_LANGUAGES, [("cart", CART)], spellings("dry", "run")),
     ]

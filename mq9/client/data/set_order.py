@@ -43,8 +43,9 @@ def with_sorted_sets(value: Any, plain: Any) -> Any:
 def _sorted_in(value: Any, plain: Any) -> Any:
     if type(plain) not in _CONTAINERS:
         return plain
-    if getattr(type(value), "__pydantic_root_model__", False):
-        return plain if "root" not in _keys_of(type(value)) else _sorted_in(value.root, plain)
+    kind: type = type(value)
+    if getattr(kind, "__pydantic_root_model__", False):
+        return _sorted_in(value.root, plain) if "root" in _keys_of(kind) else plain
     if isinstance(plain, dict):
         if _CONTAINERS.isdisjoint(map(type, plain.values())):
             return plain
@@ -60,7 +61,8 @@ def _parts_of(value: Any, plain: dict[str, Any]) -> dict[str, Any]:
     """Return the parts of a mapping or a record, by their keys in JSON."""
     if isinstance(value, Mapping):
         return dict(zip(plain, value.values(), strict=False))
-    return {key: getattr(value, name, None) for name, key in _keys_of(type(value)).items()}
+    kind: type = type(value)
+    return {key: getattr(value, name, None) for name, key in _keys_of(kind).items()}
 
 
 @lru_cache(maxsize=_CLASSES_MAX)

@@ -42,8 +42,8 @@ from mq9.client.durable.exact_copies import is_exact_copy
 from mq9.client.replay.classes import subclasses_of
 from mq9.client.replay.stored_errors import NotStored
 from mq9.client.tasks import declared_types as declared
+from mq9.client.tasks.annotations import is_pydantic
 from mq9.client.tasks.inputs import (
-    is_pydantic,
     json_converter,
     json_serializer,
     record_converters,

@@ -185,7 +185,7 @@ class AnswerRules:
         return self.fits_as_sent(answer) or not (self.has_type or self._choices)
 
 
-def checked_approvers(approvers: Iterable[str]) -> list[str]:
+def checked_approvers(approvers: Any) -> list[str]:
     """Return the option `approvers` as a list. Raises INVALID_REQUEST.
 
     An empty list is an error, because a lookup that has found nobody must not let everybody answer.

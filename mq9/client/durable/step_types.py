@@ -32,8 +32,8 @@ from mq9.client.inspection.subclasses import fields_of, with_subclass_parts
 from mq9.client.replay.classes import subclasses_of
 from mq9.client.runs.step_store import BYTES_TYPES, result_value
 from mq9.client.tasks import declared_types as declared
+from mq9.client.tasks.annotations import is_pydantic
 from mq9.client.tasks.inputs import (
-    is_pydantic,
     is_unknown_to_pydantic,
     json_converter,
 )

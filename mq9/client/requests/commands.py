@@ -536,10 +536,7 @@ class CommandClient:
             "tags": tags,
             **options,
         }
-        deadline_s = (self.timeout_s if timeout_s is None else timeout_s) + max_wait_s
-        attempts = self.channel.attempts(deadline_s)
-        if (observe := fetch_observer.get()) is not None:
-            observe(attempts)
+        attempts = self._fetch_attempts(timeout_s, max_wait_s)
         target = self.channel.subject("MSG.FETCH", mail_address)
 
         async def attempt() -> Leased:
@@ -564,6 +561,14 @@ class CommandClient:
             self._repeated.on_fetched(mail_address, group_name, messages)
         self.channel.receive_all(mail_address, messages, has_group=bool(group_name))
         return messages
+
+    def _fetch_attempts(self, timeout_s: float | None, max_wait_s: float) -> Attempts:
+        """Begin the deadline of a `fetch`, which includes its wait."""
+        deadline_s = (self.timeout_s if timeout_s is None else timeout_s) + max_wait_s
+        attempts = self.channel.attempts(deadline_s)
+        if (observe := fetch_observer.get()) is not None:
+            observe(attempts)
+        return attempts
 
     @finds_agent
     async def ack(

@@ -380,7 +380,7 @@ class Task:
             return False
         return True
 
-    async def _status_for_claim(self, on_behalf_of: str) -> dict[str, Any]:
+    async def _status_for_claim(self, on_behalf_of: object) -> dict[str, Any]:
         """Return the status, or raise an error if the broker would not store this claim."""
         if not isinstance(on_behalf_of, str) or "\r" in on_behalf_of or "\n" in on_behalf_of:
             raise error("INVALID_REQUEST", reason="`on_behalf_of` must be one line of text")
