@@ -23,13 +23,13 @@ const (
 // Ask asks the caller, and stores the answer in `answer`, a pointer.
 //
 // The first call returns ErrSuspended, which the function must return: the run ends here. When the answer has arrived, the
-// function starts again, and this call succeeds. The question must be the same in each run. An answer of another type than the
-// variable ends the task.
+// function starts again, and this call succeeds. The question must be the same in each run. If an answer does not fit
+// the variable, or lacks a field beside an unknown key, the caller gets the question again, with the reason.
 func (t *RunningTask) Ask(ctx context.Context, question, answer any) error {
 	return t.AskWith(ctx, question, answer, AskOptions{})
 }
 
-// AskWith is like Ask, with choices or a type, and a deadline.
+// AskWith is like Ask, with choices or a type, a deadline, and approvers.
 func (t *RunningTask) AskWith(ctx context.Context, question, answer any, options AskOptions) error {
 	return t.ask(ctx, asking{question: question, answer: answer, options: options})
 }
@@ -63,7 +63,7 @@ func (t *RunningTask) ask(ctx context.Context, a asking) error {
 	if err != nil {
 		return t.noted(err)
 	}
-	if _, err := a.options.field(t.seal != nil); err != nil {
+	if _, err := a.options.field(t.seal != nil, ""); err != nil {
 		return t.noted(err)
 	}
 	run, err := t.beginWait(ctx, "Ask")
@@ -88,17 +88,19 @@ func (t *RunningTask) ask(ctx context.Context, a asking) error {
 			return call.doesNotFit(fmt.Errorf("the answer to %s has the wrong type: %w", text, err))
 		}
 		run.asFirstSeen(a.answer)
+		t.onAnswered(a.name, value.answered())
 		return nil
 	}
 }
 
 // ask gives the call an answer from the snapshot, or else asks.
 func (c *durableCall) ask(text json.RawMessage, a asking) error {
-	run := c.run
+	run, refusal := c.run, ""
 	for answered := c.takeAnswer(text); answered != nil; answered = c.takeAnswer(text) {
 		fits := a.judge(answered)
 		c.isRepeated = !answered.isUnread && !run.isDurable()
 		if run.locked(func() { answered.isUnread, answered.isUnfit = false, !fits }); !fits {
+			refusal = orDefault(a.refusal(*answered.row.own), unfitAnswer)
 			continue
 		}
 		if err := c.inTurn(run.task.current.CreateTime.UnixMilli()); err != nil {
@@ -117,7 +119,8 @@ func (c *durableCall) ask(text json.RawMessage, a asking) error {
 	if err := c.beginNewWork(); err != nil {
 		return err
 	}
-	return run.waits.wait(c.ctx, &branchWait{question: c.newQuestion(text, a.options)}, untilEnd)
+	asked := c.newQuestion(text, a.options, refusal)
+	return run.waits.wait(c.ctx, &branchWait{question: asked}, untilEnd)
 }
 
 // judge reports whether an answer from the snapshot counts.
@@ -126,17 +129,53 @@ func (a asking) judge(answered *askedQuestion) bool {
 	switch {
 	case answered.isUnfit:
 		return false
-	case answered.isUnread, answered.isRepeated: // release 0.7 has marked no rejection
+	case answered.isUnread:
+		return a.refusal(value) == ""
+	case answered.isRepeated: // release 0.7 has marked no rejection
 		return a.options.accepts(value)
 	}
 
 	// An earlier run has accepted it. No row depends on it, so if it cannot become a value of the
 	// present type, a new answer is better than a pause.
-	variable := reflect.ValueOf(a.answer)
-	if variable.Kind() != reflect.Pointer {
-		return true
+	trial := a.newVariable()
+	return trial == nil || a.store(value, trial) == nil
+}
+
+// newVariable returns a pointer like that of the program, or nil if the program has given none.
+func (a asking) newVariable() any {
+	if kind := reflect.TypeOf(a.answer); kind != nil && kind.Kind() == reflect.Pointer {
+		return reflect.New(kind.Elem()).Interface()
 	}
-	return a.store(value, reflect.New(variable.Type().Elem()).Interface()) == nil
+	return nil
+}
+
+// refusal returns why a new answer does not count, or "".
+func (a asking) refusal(value rowValue) string {
+	trial := a.newVariable()
+	switch {
+	case value.IsDefault: // The question would reopen for ever.
+		return ""
+	case a.options.Approvers != nil && value.Answered == nil:
+		return "the broker has not compared the sender of the answer with the approvers"
+	case !a.options.accepts(value):
+		return unfitAnswer
+	case trial == nil:
+		return ""
+	}
+	if err := a.store(value, trial); err != nil {
+		return err.Error()
+	}
+	data := value.Result
+	if typed, isText := textIn(value); isText {
+		data = typed
+	}
+	if !json.Valid(data) {
+		return ""
+	}
+	if _, err := rewriteParts(data, reflect.TypeOf(trial), "answer", refuseTypingError); err != nil {
+		return err.Error()
+	}
+	return ""
 }
 
 // prepareQuestion decides whether a question needs a journal, and pauses if no answer can ever fit.
@@ -191,12 +230,18 @@ func (c *durableCall) hasAsked(q *askedQuestion, text json.RawMessage) bool {
 }
 
 // newQuestion: a question that another wait has interrupted keeps its deadline.
-func (c *durableCall) newQuestion(text json.RawMessage, options AskOptions) *askedQuestion {
+func (c *durableCall) newQuestion(
+	text json.RawMessage,
+	options AskOptions,
+	refusal string,
+) *askedQuestion {
 	r, stored := c.run, &c.run.task.stored
 	asked := &askedQuestion{
 		text:  text,
 		row:   &row{Kind: kindAnswer, callID: c.record.began.callID, Ref: 1},
 		asker: c.record,
+
+		hasApprovers: options.Approvers != nil,
 	}
 	asked.isOpen = stored.interrupted != nil && c.hasAsked(stored.interrupted, text)
 	if asked.isOpen && sameJSON(stored.interrupted.text, text) {
@@ -215,7 +260,7 @@ func (c *durableCall) newQuestion(text json.RawMessage, options AskOptions) *ask
 			options.Timeout = time.Duration(max(1, asked.untilMs-nowMs)) * time.Millisecond
 		}
 	}
-	asked.ask, _ = options.field(r.task.seal != nil) // RunningTask.ask has checked the options
+	asked.ask, _ = options.field(r.task.seal != nil, refusal) // RunningTask.ask has checked the options
 	return asked
 }
 
@@ -233,10 +278,15 @@ func (a asking) store(value rowValue, into any) error {
 // storeAnswer stores an answer in the variable of the program.
 func storeAnswer(value rowValue, into any) error {
 	err := value.decode(into)
-	var text string
-	if err != nil && json.Unmarshal(value.Result, &text) == nil &&
-		unmarshal([]byte(text), into) == nil {
-		return nil // a person has typed `true` or `5`
+	if typed, isText := textIn(value); err != nil && isText && json.Valid(typed) {
+		return unmarshal(typed, into) // A person can only type text, such as `true` or `5`.
 	}
 	return err
+}
+
+// textIn returns the content of an answer that is text.
+func textIn(value rowValue) (content []byte, isText bool) {
+	var text string
+	isText = json.Unmarshal(value.Result, &text) == nil
+	return []byte(text), isText
 }

@@ -164,11 +164,14 @@ func (c *durableCall) next() (instruction, error) {
 func (c *durableCall) execute(work func() error) error {
 	c.isExecuted = true
 	err := c.ctx.Err()
-	if err == nil {
+	if err == nil || c.Kind == kindResult && isPastDeadline(c.ctx) { // The child may have ended in time.
 		err = work()
 	}
 	if err == nil {
 		return nil
+	}
+	if c.Kind != kindStep {
+		err = c.run.task.stopIfCutOff(err)
 	}
 	if errors.Is(context.Cause(c.ctx), ErrSuspended) {
 		err = ErrSuspended
@@ -191,7 +194,7 @@ func (c *durableCall) outcome() (value rowValue, err error) {
 	}
 	if !c.record.hasError() {
 		if c.prepare != nil {
-			err = c.prepare(value)
+			err = r.task.stopIfCutOff(c.prepare(value))
 		}
 		return value, err
 	}
@@ -309,6 +312,9 @@ func (c *durableCall) inTurn(endedMs int64) error {
 		)
 	})
 	_, err := c.next()
+	if c.Kind == kindResult && isPastDeadline(c.ctx) { // The broker has said that the child has ended.
+		return err
+	}
 	return orDefault(err, c.ctx.Err())
 }
 

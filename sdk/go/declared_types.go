@@ -192,7 +192,12 @@ func jsonFields(kind reflect.Type) (all []reflect.StructField) {
 		return known.([]reflect.StructField)
 	}
 	for _, field := range reflect.VisibleFields(kind) {
-		if tag := field.Tag.Get("json"); field.IsExported() && tag != "-" {
+		tag := field.Tag.Get("json")
+		hasKey := field.IsExported() && tag != "-" && !isInlined(field)
+		for depth := 1; depth < len(field.Index); depth++ {
+			hasKey = hasKey && isInlined(kind.FieldByIndex(field.Index[:depth]))
+		}
+		if hasKey {
 			name, _, _ := strings.Cut(tag, ",")
 			field.Name = orDefault(name, field.Name)
 			all = append(all, field)
@@ -200,6 +205,16 @@ func jsonFields(kind reflect.Type) (all []reflect.StructField) {
 	}
 	fieldsByType.Store(kind, all)
 	return all
+}
+
+// isInlined reports whether JSON has the fields of an embedded struct in place of the struct.
+func isInlined(field reflect.StructField) bool {
+	name, _, _ := strings.Cut(field.Tag.Get("json"), ",")
+	kind := field.Type
+	if kind.Kind() == reflect.Pointer {
+		kind = kind.Elem()
+	}
+	return field.Anonymous && name == "" && kind.Kind() == reflect.Struct
 }
 
 func decodesItself(kind reflect.Type) bool {

@@ -238,6 +238,12 @@ func callTask(ctx context.Context, each request, task *RunningTask) (result any,
 	delete(each.Options, "name")
 	first, _ := revived(append(each.Args, nil)[0]).(string)
 	switch call := each.Call; {
+	case call == "ask" && each.Options["type"] == "booking":
+		var booking struct {
+			Name   string `json:"name"`
+			Nights *int   `json:"nights"`
+		}
+		return &booking, task.Ask(ctx, each.Args[0], &booking)
 	case call == "ask":
 		if preset, isSet := each.Options["default"]; isSet && preset == nil {
 			each.Options["default"] = json.RawMessage("null")
@@ -247,6 +253,12 @@ func callTask(ctx context.Context, each request, task *RunningTask) (result any,
 		} else {
 			err = task.AskWith(ctx, each.Args[0], &result, optionsOf[AskOptions](each))
 		}
+	case call == "approve":
+		options := optionsOf[ApproveOptions](each)
+		options.Name = name
+		return task.Approve(ctx, each.Args[0], options)
+	case call == "last_answer":
+		return task.LastAnswer(orDefault(first, name)), nil
 	case call == "submit" && isNamed:
 		return task.SubmitNamed(
 			ctx,

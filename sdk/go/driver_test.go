@@ -166,7 +166,7 @@ func execute(ctx context.Context, each request, target any) (any, error) {
 	if each.Call == "connect" {
 		return connect(each)
 	}
-	if hasTimeout && each.Call != "ask" && each.Call != "wait_for" {
+	if hasTimeout && !slices.Contains([]string{"ask", "approve", "wait_for"}, each.Call) {
 		wait, _ := each.Options["max_wait_s"].(float64) // a deadline of Go includes the time for which the call waits
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, time.Duration((timeout+wait)*1e9))
@@ -274,9 +274,11 @@ func execute(ctx context.Context, each request, target any) (any, error) {
 	case "stream":
 		return target.(*Task).StreamWith(context.Background(), optionsOf[StreamOptions](each)), nil
 	case "answer":
-		if id, hasID := each.Options["question"].(string); hasID {
-			return target.(*Task).AnswerQuestion(ctx, id, revived(each.Args[0]))
-		}
+		id, _ := each.Options["question"].(string)
+		person, _ := each.Options["on_behalf_of"].(string)
+		return target.(*Task).AnswerWith(ctx, revived(each.Args[0]), AnswerOptions{id, person})
+	case "webhook_set":
+		each.Call = "webhook_set_with"
 	case "input":
 		var input any
 		err := target.(*Task).Input(ctx, &input)
@@ -598,6 +600,8 @@ func toOption(value any, kind reflect.Type) reflect.Value {
 		return reflect.ValueOf(durations)
 	case reflect.TypeFor[time.Time]():
 		return reflect.ValueOf(toTime(value))
+	case reflect.TypeFor[*ApproverList]():
+		return reflect.ValueOf(Approvers(throughJSON[[]string](value)...))
 	}
 	return toArgument(value, kind)
 }
@@ -664,6 +668,10 @@ func toJSON(value reflect.Value) any {
 			(name == "key" || name == "next") && value.Field(index).Interface() == "" {
 			continue
 		}
+		isOptional := slices.Contains([]string{"answers", "answered", "approvers", "refusal", "console_url"}, name)
+		if isOptional && value.Field(index).IsZero() {
+			continue
+		}
 		if name == "question" && field.Type.Kind() == reflect.Interface &&
 			value.Field(index).IsNil() {
 			continue
@@ -699,6 +707,9 @@ func toJSON(value reflect.Value) any {
 	}
 	if value.Type() == reflect.TypeFor[BulkResult]() && record["started_ms"] == int64(0) {
 		delete(record, "started_ms")
+	}
+	if webhook, isWebhook := value.Interface().(Webhook); isWebhook && webhook.Events() != nil {
+		record["events"] = webhook.Events()
 	}
 	if record["node"] == "" {
 		record["parent"] = nil

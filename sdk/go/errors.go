@@ -256,6 +256,11 @@ func withCode(err error, code string) *Error {
 	return nil
 }
 
+// needsNewestRelease is the error of a broker whose cluster lacks a feature, which is a plural.
+func needsNewestRelease(feature string) *Error {
+	return unavailable(ErrUnavailable, "%s need the newest release on all brokers", feature)
+}
+
 func unavailable(kind *Kind, format string, values ...any) *Error {
 	return &Error{
 		Kind: kind,

@@ -402,7 +402,7 @@ func (t *RunningTask) loadOnUse(message *Message) {
 		data, err := load(
 			message.Size(),
 			"Open or Save",
-			func() (io.ReadCloser, error) { return message.Open(t.ctx) },
+			func() (io.ReadCloser, error) { return message.Open(t.patient(t.ctx)) },
 		)
 		if err != nil {
 			t.loadFailure.Store(&err)
@@ -429,7 +429,7 @@ func (t *Task) OpenResult(ctx context.Context) (io.ReadCloser, error) {
 		return nil, err
 	}
 	if object != nil {
-		return t.client.openObject(ctx, object)
+		return t.client.openObject(t.child.patient(ctx), object)
 	}
 	content, _ := resultContent(status.Result)
 	return io.NopCloser(bytes.NewReader(content)), nil
@@ -467,6 +467,8 @@ func (t *Task) loadResult(ctx context.Context) (func(into any) error, error) {
 		return nil, err
 	}
 	content := sync.OnceValues(func() (data []byte, err error) {
+		ctx, cancel := t.child.downloadContext(ctx)
+		defer cancel()
 		err = t.child.asWork(func() (err error) {
 			data, err = load(
 				object.Size,

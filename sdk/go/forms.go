@@ -190,6 +190,8 @@ type ApproveOptions struct {
 	Name string
 	// Timeout is the time after which no answer means no. By default, there is no limit.
 	Timeout time.Duration
+	// Approvers has the same meaning as in AskOptions.
+	Approvers *ApproverList
 }
 
 // Approve asks the caller as Ask does, and returns true only after a clear yes.
@@ -207,7 +209,7 @@ func (t *RunningTask) Approve(
 			return false, t.noted(err)
 		}
 	}
-	rules := AskOptions{Type: "boolean"}
+	rules := AskOptions{Type: "boolean", Approvers: options.Approvers}
 	ask := func(ctx context.Context) (bool, error) {
 		var answer json.RawMessage
 		err := t.ask(ctx, asking{
@@ -230,6 +232,7 @@ func (t *RunningTask) Approve(
 	// A broker cannot sign the default answer of a sealed task, so the worker keeps the deadline.
 	isApproved, err := Timeout(ctx, "mq9:approval", options.Timeout, ask)
 	if errors.Is(err, ErrExpired) {
+		t.onAnswered(options.Name, Answered{IsDefault: true})
 		return false, nil
 	}
 	return isApproved, err

@@ -142,7 +142,7 @@ func (t *Task) yieldParts(
 				!options.Questions,
 			)
 			return reply, t.client.call(
-				ctx,
+				t.child.patient(ctx),
 				taskWait,
 				"",
 				body,

@@ -276,6 +276,9 @@ func (c *commands) openObject(ctx context.Context, object *reference) (io.ReadCl
 	if err != nil {
 		return nil, err
 	}
+	if task := CurrentTask(ctx); task != nil {
+		ctx = task.patient(ctx)
+	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	return &objectReader{
 		client: c,

@@ -12,6 +12,8 @@ import (
 	"time"
 )
 
+const unfitAnswer = "the answer does not fit the question"
+
 var answerTypes = []string{"boolean", "integer", "number", "string", "object", "array"}
 
 // AskOptions are the options of RunningTask.AskWith.
@@ -23,11 +25,16 @@ type AskOptions struct {
 	// Timeout: after this time, the answer is Default. If that is nil, the task fails; json.RawMessage("null") is the value null.
 	Timeout time.Duration
 	Default any
+	// Approvers are the only ones who may answer: mq9.Approvers("ana", "group:finance").
+	Approvers *ApproverList
 }
 
-// field returns `ask` of a TASK.UPDATE, or nil. Of a sealed task, the broker gets only the deadline.
-func (o AskOptions) field(isSealed bool) (any, error) {
+// field returns `ask` of a TASK.UPDATE, or nil. refusal says why the previous answer does not count.
+// The broker learns nothing about the content of a sealed question or its answer.
+func (o AskOptions) field(isSealed bool, refusal string) (any, error) {
 	switch {
+	case o.Approvers != nil && len(o.Approvers.names) == 0:
+		return nil, invalidRequest("Approvers is empty, so nobody could answer")
 	case o.Type != "" && !slices.Contains(answerTypes, o.Type):
 		return nil, invalidRequest("Type must be one of %s", strings.Join(answerTypes, ", "))
 	case o.Default != nil && o.Timeout == 0:
@@ -35,13 +42,17 @@ func (o AskOptions) field(isSealed bool) (any, error) {
 	case o.Default != nil && isSealed:
 		return nil, invalidRequest("a sealed task has no default: the broker cannot sign an answer")
 	case isSealed:
-		o.Choices, o.Type = nil, ""
+		if o.Choices, o.Type = nil, ""; refusal != "" {
+			refusal = unfitAnswer
+		}
 	}
 	data, err := fields{
 		"choices":    optionalList(o.Choices),
 		"type":       optional(o.Type),
 		"timeout_ms": inMs(o.Timeout),
 		"default":    o.Default,
+		"approvers":  optionalList(orDefault(o.Approvers, &ApproverList{}).names),
+		"refusal":    optional(shortReason(refusal)),
 	}.body()
 	if err != nil || string(data) == "{}" {
 		return nil, err
@@ -110,6 +121,10 @@ type Question struct {
 	Type     string
 	Default  any
 	Deadline time.Time
+	// Approvers are the users and groups who may answer. Without them, everybody may.
+	Approvers []string
+	// Refusal says why the function has not accepted the previous answer, or is "".
+	Refusal string
 }
 
 // ownGeneration returns the event of a question of the task itself, and 0 for other ids. The id of
@@ -122,10 +137,11 @@ func ownGeneration(questionID string) int64 {
 	return 0
 }
 
-// openQuestion decodes a question in a reply. Of a sealed task, it keeps only what is signed.
+// openQuestion decodes a question in a reply. Of a sealed task, it keeps only signed content.
 func (t *Task) openQuestion(data json.RawMessage) (*Question, error) {
 	var item struct {
-		ID, Agent, Type            string
+		ID, Agent, Type, Refusal   string
+		Approvers                  []string
 		Question, Choices, Default json.RawMessage
 		Sealed                     json.RawMessage
 		DeadlineMs                 int64 `json:"deadline_ms"`
@@ -134,17 +150,23 @@ func (t *Task) openQuestion(data json.RawMessage) (*Question, error) {
 		return nil, err
 	}
 	if t.seal != nil && ownGeneration(item.ID) == 0 {
-		return t.questionOfSubtask(item.ID, item.Sealed, item.DeadlineMs), nil
+		question := t.questionOfSubtask(item.ID, item.Sealed, item.DeadlineMs)
+		if question != nil {
+			question.Approvers, question.Refusal = item.Approvers, item.Refusal
+		}
+		return question, nil
 	}
 	value, err := t.eventValue(wireEvent{Event: item.Question})
 	if err != nil {
 		return nil, err
 	}
 	question := &Question{
-		ID:       item.ID,
-		Value:    value,
-		Agent:    item.Agent,
-		Deadline: momentMs(item.DeadlineMs),
+		ID:        item.ID,
+		Value:     value,
+		Agent:     item.Agent,
+		Deadline:  momentMs(item.DeadlineMs),
+		Approvers: item.Approvers,
+		Refusal:   item.Refusal,
 	}
 	if t.seal == nil { // an absent field cannot be decoded, and stays nil
 		choices, _ := decodeJSON(item.Choices)

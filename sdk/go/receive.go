@@ -132,7 +132,7 @@ func (i *inbox) fetch(ctx context.Context, ended *event) {
 		Hold:      !i.hasFailed,
 		Fence:     true,
 	}
-	result, err := i.client.fetchLeased(context.WithoutCancel(ctx), i.mailAddress, options)
+	result, err := i.client.fetchLeased(untilReply(ctx), i.mailAddress, options)
 	i.hasFailed = err != nil
 	if len(result.messages) > 0 {
 		message := result.messages[0]

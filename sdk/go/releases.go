@@ -154,8 +154,11 @@ func (t *RunningTask) interrupt(ctx context.Context) (isInterrupted bool, err er
 	}
 	reason := run.pauseReason()
 	if reason == nil {
-		run.locked(func() { isInterrupted = run.isReleased && t.isSuspended() })
-		return isInterrupted, &RetryLater{Delay: Now, Reason: "the worker stops"}
+		run.locked(func() {
+			isInterrupted = run.isReleased && t.isSuspended()
+			err = orDefault(run.release, &RetryLater{Delay: Now, Reason: "the worker stops"})
+		})
+		return isInterrupted, err
 	}
 	t.client.logger.Error("mq9: a task pauses", "msg_id", t.current.MsgID, "difference", reason)
 	pause := fields{

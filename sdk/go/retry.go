@@ -91,6 +91,7 @@ func (e *event) waitFor(timeout time.Duration) {
 // because the broker cannot answer at the moment. Retries are safe: SEND has an mq9-msg-id, and repeating another
 // command changes nothing.
 type attempts struct {
+	given   context.Context // by the caller
 	ctx     context.Context // with the deadline of the call
 	cancel  context.CancelFunc
 	start   time.Time
@@ -116,19 +117,25 @@ type attempts struct {
 
 // newAttempts uses the deadline of ctx, or else the timeout, without the time of congestion.
 func newAttempts(ctx context.Context, timeout time.Duration, link *congestion) *attempts {
-	a := &attempts{start: time.Now(), timeout: timeout, final: errClosed, token: randomHex(16)}
-	if deadline, hasDeadline := ctx.Deadline(); hasDeadline {
-		a.ctx, a.cancel, a.timeout = ctx, func() {}, deadline.Sub(a.start)
-		return a
+	a := &attempts{given: ctx, timeout: timeout, final: errClosed, token: randomHex(16)}
+	a.begin(link)
+	return a
+}
+
+// begin starts the time of the call, for the first time or again.
+func (a *attempts) begin(link *congestion) {
+	a.start = time.Now()
+	if deadline, hasDeadline := a.given.Deadline(); hasDeadline {
+		a.ctx, a.cancel, a.timeout = a.given, func() {}, deadline.Sub(a.start)
+		return
 	}
-	ctx, end := context.WithCancelCause(ctx)
+	ctx, end := context.WithCancelCause(a.given)
 	a.ctx, a.congestion, a.congestedBefore = ctx, link, link.total()
-	timer := link.afterFunc(timeout, func() { end(errTimedOut) })
+	timer := link.afterFunc(a.timeout, func() { end(errTimedOut) })
 	a.cancel = func() {
 		timer.stop()
 		end(nil)
 	}
-	return a
 }
 
 // remaining returns the time until the deadline.
@@ -159,7 +166,21 @@ func withRequestTimeout(ctx context.Context, timeout time.Duration) context.Cont
 
 // run returns the result of the first successful attempt, or the first error that a retry cannot fix. At the deadline,
 // it returns ErrTimeout if the client waited for a response, otherwise the error that prevented the request.
+//
+// outages.go says which calls get a new deadline instead.
 func run[T any](a *attempts, attempt func() (T, error)) (T, error) {
+	result, err := runUntilDeadline(a, attempt)
+	for waitsOut(a.given, err) {
+		a.begin(a.congestion)
+		result, err = runUntilDeadline(a, attempt)
+	}
+	if task, isOfRun := a.given.Value(patientKey{}).(*RunningTask); isOfRun {
+		err = task.stopIfCutOff(err)
+	}
+	return result, err
+}
+
+func runUntilDeadline[T any](a *attempts, attempt func() (T, error)) (T, error) {
 	defer a.cancel()
 	var nothing T
 	for pauses := newBackoff(); ; {

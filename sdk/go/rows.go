@@ -75,6 +75,7 @@ type rowValue struct {
 
 	Subclasses json.RawMessage `json:"subclasses,omitempty"` // of a step: see isLost
 	Fits       *bool           `json:"fits,omitempty"`       // of an answer: see asking.go
+	Answered   json.RawMessage `json:"answered,omitempty"`   // of an answer: see answers.go
 	Item       json.RawMessage `json:"item,omitempty"`       // of the failure of a fan-out
 
 	Candidates []RoutingCandidate `json:"candidates,omitempty"` // of a subtask with an empty ID: no agent fits

@@ -51,7 +51,8 @@ type taskRun struct {
 	misfit      error // the result of a child has not had its type
 	mayCutOff   bool  // a goroutine outside calls could still continue
 	longestStep stepDuration
-	isReleased  bool // the worker drains, so another one continues
+	isReleased  bool        // the worker gives the task back, and a later run continues
+	release     *RetryLater // why it does so, unless the worker drains
 }
 
 func newTaskRun(task *RunningTask, store *stepStore, rows []*row, floor int64) *taskRun {
@@ -153,6 +154,9 @@ func (c *durableCall) beginNewWork() error {
 	if err := c.yieldToQuestion(); err != nil {
 		return err
 	}
+	if c.Kind == kindResult && isPastDeadline(c.ctx) { // It still asks the broker once.
+		return r.waits.enter()
+	}
 	return orDefault(r.waits.enter(), c.ctx.Err())
 }
 
@@ -238,6 +242,9 @@ func (r *taskRun) handOver(waits []*branchWait, isDurable bool) error {
 		}
 	})
 	if err := r.flushEvents(); err != nil || isReleased {
+		return err
+	}
+	if isReleased, err := r.releaseUnlessEnforced(firstAsking(waits)); err != nil || isReleased {
 		return err
 	}
 	task.mu.Lock()

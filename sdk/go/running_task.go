@@ -108,6 +108,7 @@ type taskState struct {
 	cleanups       []*stepPlan
 	invalidCalls   []error
 	deferralLimits []deferralLimit
+	lastAnswers    map[string]Answered // by the name of the question; "" has the latest of all
 }
 
 func newRunningTask(worker taskWorker, message *Message) *RunningTask {
@@ -157,6 +158,7 @@ func (t *RunningTask) Save(ctx context.Context, snapshot any) error {
 	}
 	t.mu.Lock()
 	t.Snapshot, t.root.Snapshot = nullable(data), nullable(data)
+	clear(t.lastAnswers) // A run that starts from the snapshot never passes the questions.
 	t.mu.Unlock()
 	run := t.openRun()
 	return t.noted(run.waits.work(func() error { return run.save(ctx, data) }))

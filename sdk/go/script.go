@@ -12,6 +12,7 @@ import (
 
 // Script says what the world around a simulated function does. Each value can be an After or an
 // InOrder. An answer or a result can also be a func(any) any, which gets the question or the payload.
+// An answer can be an AnswerBy.
 type Script struct {
 	// Answers: by the name of the question, or else by its text. Without an answer, the deadline of the question passes.
 	Answers map[string]any
@@ -32,6 +33,14 @@ type Script struct {
 type After struct {
 	Delay time.Duration
 	Value any
+}
+
+// AnswerBy is an answer of a Script from a certain user, whom RunningTask.LastAnswer returns. The
+// approvers must include the user or one of the groups. Other answers come from a nameless approver.
+type AnswerBy struct {
+	User, OnBehalfOf string
+	Groups           []string
+	Value            any
 }
 
 // InOrder has one value of a Script for each question or subtask with the same name.

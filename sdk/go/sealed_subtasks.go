@@ -67,6 +67,8 @@ func (t *RunningTask) addQuestionForRoot(body fields, updateID string) error {
 	}
 	var ask struct {
 		TimeoutMs json.RawMessage   `json:"timeout_ms,omitempty"`
+		Approvers json.RawMessage   `json:"approvers,omitempty"`
+		Refusal   json.RawMessage   `json:"refusal,omitempty"`
 		Sealed    map[string]string `json:"sealed"`
 	}
 	if rules, hasRules := body["ask"].(json.RawMessage); hasRules {

@@ -8,7 +8,9 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"reflect"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"time"
 )
@@ -120,6 +122,7 @@ type simulation struct {
 	answers, children scriptedValues
 	// lateAnswers has those of open questions, by key. A task asks again if another wait ends first.
 	lateAnswers map[string]dueAnswer
+	lastAnswers map[string]any              // by their keys in the script
 	task        atomic.Pointer[RunningTask] // of the latest run
 	phase       simulationPhase
 
@@ -138,21 +141,22 @@ const (
 )
 
 type dueAnswer struct {
-	value any
+	AnswerBy
 	dueMs int64
 }
 
 // delivery is the message for the next run.
 type delivery struct {
 	value  any
-	header string // of the broker, if there is one
+	header string        // of the broker, if there is one
+	record *wireAnswered // if it is an answer
 }
 
 func newSimulation(function WorkFunc, payload any, script Script) *simulation {
 	s := &simulation{function: function, payload: payload, script: script}
 	s.answers = scriptedValues{script.Answers, map[string]int{}}
 	s.children = scriptedValues{script.Subtasks, map[string]int{}}
-	s.lateAnswers = map[string]dueAnswer{}
+	s.lateAnswers, s.lastAnswers = map[string]dueAnswer{}, map[string]any{}
 	s.broker = &standIn{
 		world:       s,
 		tasks:       map[string]*standInTask{},
@@ -190,6 +194,10 @@ func (s *simulation) runTask(
 		}
 		if next.header != "" {
 			message.Headers[next.header] = "true"
+		}
+		if next.record != nil {
+			record, _ := json.Marshal(next.record) // It has only texts and numbers.
+			message.Headers[answeredHeader] = string(record)
 		}
 		if name == "cleanup" {
 			message.Headers[cleanupHeader] = "task"
@@ -355,11 +363,13 @@ func (s *simulation) answer(task *standInTask, asked standInRequest) (*delivery,
 	s.locked(func() { s.broker.elapsedMs += max(0, endMs-nowMs) })
 	switch {
 	case answer.dueMs <= deadlineMs:
-		return &delivery{value: answer.value}, nil
+		record := &wireAnswered{User: answer.User, TimeMs: endMs, OnBehalfOf: answer.OnBehalfOf}
+		return &delivery{value: answer.Value, record: record}, nil
 	case asked.Ask.Default == nil:
 		return nil, nil
 	}
-	return &delivery{simulatedValues(asked.Ask.Default)[0], "mq9-default"}, nil
+	record := &wireAnswered{TimeMs: endMs, IsDefault: true}
+	return &delivery{simulatedValues(asked.Ask.Default)[0], "mq9-default", record}, nil
 }
 
 func (s *simulation) scriptedAnswer(asked standInRequest, nowMs int64) (dueAnswer, error) {
@@ -375,14 +385,40 @@ func (s *simulation) scriptedAnswer(asked standInRequest, nowMs int64) (dueAnswe
 	if err != nil {
 		return dueAnswer{}, err
 	}
-	rules := AskOptions{Choices: simulatedValues(asked.Ask.Choices...), Type: asked.Ask.Type}
-	if value, err := valueWith(given.Value, "answer"); err != nil || !rules.accepts(value) {
+	answer, hasSender := given.Value.(AnswerBy)
+	if !hasSender {
+		answer.Value = given.Value
+	}
+	if problem := problemOfAnswer(asked, answer, s.lastAnswers[keys[0]]); problem != "" {
 		return dueAnswer{}, fmt.Errorf(
-			"the answer in the script does not fit the question %s",
+			"the answer in the script does not fit the question %s: %s",
 			asked.Event,
+			problem,
 		)
 	}
-	return dueAnswer{given.Value, nowMs + given.Delay.Milliseconds()}, nil
+	s.lastAnswers[keys[0]] = answer.Value
+	return dueAnswer{answer, nowMs + given.Delay.Milliseconds()}, nil
+}
+
+// problemOfAnswer returns why the broker would refuse an answer, or the function would again.
+func problemOfAnswer(asked standInRequest, answer AnswerBy, previous any) string {
+	rules := AskOptions{Choices: simulatedValues(asked.Ask.Choices...), Type: asked.Ask.Type}
+	admits := func(name string) bool {
+		if group, isGroup := strings.CutPrefix(name, "group:"); isGroup {
+			return slices.Contains(answer.Groups, group)
+		}
+		return name == answer.User
+	}
+	isRestricted := answer.User != "" && asked.Ask.Approvers != nil
+	switch value, err := valueWith(answer.Value, "answer"); {
+	case err != nil || !rules.accepts(value):
+		return "it has another type, or is none of the choices"
+	case isRestricted && !slices.ContainsFunc(asked.Ask.Approvers, admits):
+		return answer.User + " is none of the approvers"
+	case reflect.DeepEqual(answer.Value, previous):
+		return asked.Ask.Refusal
+	}
+	return ""
 }
 
 func (s *simulation) continuation(task *standInTask, wait *wireWait) (*delivery, error) {
@@ -391,7 +427,7 @@ func (s *simulation) continuation(task *standInTask, wait *wireWait) (*delivery,
 		return nil, fmt.Errorf("the script has no further signal for %q", wait.Signals)
 	}
 	s.broker.advance(wakeMs)
-	return &delivery{s.payload, continuedHeader}, nil
+	return &delivery{value: s.payload, header: continuedHeader}, nil
 }
 
 func (s *simulation) maySuspendFor(child string) bool {

@@ -38,6 +38,8 @@ type questionMarks struct {
 	IsSaved  bool  `json:"saved,omitempty"`
 	IsUnread bool  `json:"unread,omitempty"` // no run has judged its answer
 	IsUnfit  bool  `json:"unfit,omitempty"`  // a run has rejected its answer
+
+	Answered *json.RawMessage `json:"answered,omitempty"` // a pointer keeps the marks comparable
 }
 
 // askedQuestion is a question of the task. Its row has a value if it has an answer.
@@ -55,9 +57,10 @@ type askedQuestion struct {
 	sealedID   string // of its envelopes, if a sealed task has asked it in the previous run too
 
 	// If this run asks it:
-	ask    any // the field of the TASK.UPDATE
-	asker  *callRecord
-	isOpen bool // the previous run has asked it too
+	ask          any // the field of the TASK.UPDATE
+	hasApprovers bool
+	asker        *callRecord
+	isOpen       bool // the previous run has asked it too
 }
 
 // entry returns its element of Questions.
@@ -80,6 +83,9 @@ func (q *askedQuestion) marks(position int, isSaving bool) questionMarks {
 		IsSaved:  q.isSaved || isSaving && q.isUsed,
 		IsUnread: q.isUnread,
 		IsUnfit:  q.isUnfit,
+	}
+	if answer := q.row.own; answer != nil && answer.Answered != nil {
+		marks.Answered = &answer.Answered
 	}
 	if q.row.Place != 0 {
 		marks.callID = q.row.callID
@@ -317,6 +323,9 @@ func (r *taskRecord) questions(secret string) (all []*askedQuestion) {
 		}
 		if len(entry) > 1 {
 			answer.own = &rowValue{Result: entry[1]}
+			if marks.Answered != nil {
+				answer.own.Answered = *marks.Answered
+			}
 		}
 		if len(entry) > 2 {
 			answer.own.IsBytes, answer.own.IsDefault = string(
@@ -368,7 +377,7 @@ func (t *RunningTask) restore(saved *taskRecord, isContinued bool) error {
 	}
 	value, err := valueWith(t.current.Value(), "answer")
 	_, isLate := header(t.current.Headers, "mq9-default")
-	value.IsDefault = isLate && t.seal == nil
+	value.IsDefault, value.Answered = isLate && t.seal == nil, recordOfAnswer(t.current)
 	stored.answered[latest].row.own, stored.answered[latest].untilMs = &value, 0
 	stored.answered[latest].isUnread = true
 	return orDefault(t.loadError(), err)

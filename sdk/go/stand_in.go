@@ -42,6 +42,8 @@ type standInRequest struct {
 		Choices   []json.RawMessage
 		TimeoutMs int64 `json:"timeout_ms"`
 		Default   json.RawMessage
+		Approvers []string
+		Refusal   string
 	}
 }
 
@@ -154,7 +156,12 @@ func (s *standIn) execute(command, name string, body standInRequest, hasObject b
 		s.parts = append(s.parts, body.Parts...)
 		return fields{}
 	default:
-		return fields{"snapshot": task.snapshot, "steps": len(task.rows), "backlog": true}
+		return fields{
+			"snapshot": task.snapshot,
+			"steps":    len(task.rows),
+			"backlog":  true,
+			"answers":  []wireAnswered{},
+		}
 	}
 }
 

@@ -181,7 +181,19 @@ func (s *subtask) waitForEnd(call *durableCall, task *Task) (status *TaskStatus,
 	}
 	call.stopLooking()
 	if _, hasDeadline := call.ctx.Deadline(); hasDeadline || s.node == "" {
-		return task.followToResult(call.ctx)
+		status, err = task.followToResult(call.ctx)
+		if !errors.Is(err, ErrUnavailable) {
+			return status, err
+		}
+
+		// Only the broker can say that the child is late, and not an outage.
+		if status, failure := task.resultNow(call.ctx); status != nil || failure != nil {
+			return status, failure
+		}
+		if !errors.Is(err, ErrTimeout) {
+			err = task.timeout(call.ctx)
+		}
+		return nil, err
 	}
 	err = s.run.waits.wait(
 		call.ctx,

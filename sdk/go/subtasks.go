@@ -313,6 +313,8 @@ func (s *submission) resultID() callID {
 // storeFiles uploads the files of the payload, and sets the digests.
 func (s *submission) storeFiles(ctx context.Context) error {
 	task, isSealed := s.run.task, s.options.SealFor != ""
+	ctx, cancel := s.requestContext(ctx)
+	defer cancel()
 	stored := storedValue{value: s.payload, headers: map[string]string{}}
 	data, kind, err := encodePayload(s.payload)
 	if errors.Is(err, errFileInValue) {
@@ -339,6 +341,15 @@ func (s *submission) storeFiles(ctx context.Context) error {
 	return nil
 }
 
+// requestContext returns the context for the requests of the submission. A later run makes them too,
+// to find a child that may have ended.
+func (s *submission) requestContext(ctx context.Context) (context.Context, context.CancelFunc) {
+	if ctx = s.run.task.patient(ctx); s.step != nil {
+		return ctx, func() {}
+	}
+	return withoutDeadline(ctx)
+}
+
 // holderFor returns the mailbox for the files of a child. That of a Capability is not known before the child starts.
 func (t *RunningTask) holderFor(to string) string {
 	if isCapability(to) {
@@ -352,6 +363,8 @@ func (s *submission) findOrStart(ctx context.Context) (err error) {
 	if s.child != nil {
 		return nil
 	}
+	ctx, cancel := s.requestContext(ctx)
+	defer cancel()
 	run, child := s.run, &subtask{run: s.run, name: s.name, round: s.run.store.round}
 	used, key, recipient := &run.subtasks.keys, s.options.MsgID, recipientName(
 		run.task.client.names.known(s.to),

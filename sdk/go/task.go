@@ -76,6 +76,8 @@ type TaskStatus struct {
 	Warnings int
 	// Pause has the calls that differ. It is nil unless a replay has paused the task.
 	Pause *Pause
+	// Answers says who has answered the questions of the task, the oldest answer first.
+	Answers []Answered
 
 	hasFiles bool // the references in the result are files
 }
@@ -124,6 +126,8 @@ type wireTask struct {
 
 	Waiting  wireWaiting `json:"waiting"`
 	Warnings *int        `json:"warnings"` // nil from a broker of release 0.7
+
+	Answers []wireAnswered `json:"answers"`
 }
 
 type wireEvent struct {
@@ -143,6 +147,10 @@ func (w *wireTask) status(id string) TaskStatus {
 	var unread []UnreadSignal
 	for _, signal := range w.UnreadSignals {
 		unread = append(unread, UnreadSignal{signal.Number, signal.Name, momentMs(signal.TimeMs)})
+	}
+	var answers []Answered
+	for _, record := range w.Answers {
+		answers = append(answers, record.answered())
 	}
 	return TaskStatus{
 		ID:         id,
@@ -172,6 +180,7 @@ func (w *wireTask) status(id string) TaskStatus {
 		UnreadSignals:  unread,
 		Warnings:       *orDefault(w.Warnings, new(int)),
 		Pause:          w.Waiting.pause(),
+		Answers:        answers,
 	}
 }
 
@@ -358,14 +367,11 @@ func (t *Task) waitForResult(ctx context.Context) (*TaskStatus, error) {
 	return t.followToResult(ctx)
 }
 
-// resultNow is like followToResult, but returns nil for an open task.
+// resultNow is like followToResult for a child, but returns nil if the child is open.
 func (t *Task) resultNow(ctx context.Context) (*TaskStatus, error) {
-	reply, err := follow(
-		ctx,
-		t.client,
-		t.address,
-		func() (*wireTask, error) { return t.get(ctx, 0, fields{"limit": 0}) },
-	)
+	ctx, cancel := withoutDeadline(ctx)
+	defer cancel()
+	reply, err := t.get(ctx, 0, fields{"limit": 0})
 	if err != nil || !hasEnded(reply.State) {
 		return nil, err
 	}
@@ -531,9 +537,17 @@ func (t *Task) Answer(ctx context.Context, payload any) (bool, error) {
 
 // AnswerQuestion is like Answer, for the Question with this ID, which can belong to a subtask.
 func (t *Task) AnswerQuestion(ctx context.Context, questionID string, payload any) (bool, error) {
-	questionID = orDefault(questionID, t.subtaskQuestion)
+	return t.AnswerWith(ctx, payload, AnswerOptions{QuestionID: questionID})
+}
+
+// AnswerWith is like Answer, with options.
+func (t *Task) AnswerWith(ctx context.Context, payload any, options AnswerOptions) (bool, error) {
+	if err := t.checkClaim(ctx, options.OnBehalfOf); err != nil {
+		return false, err
+	}
+	questionID := orDefault(options.QuestionID, t.subtaskQuestion)
 	if generation := ownGeneration(questionID); generation != 0 || questionID == "" {
-		return t.answer(ctx, generation, payload)
+		return t.answer(ctx, generation, payload, options.OnBehalfOf)
 	}
 	plain, err := encodeJSON(payload, "answer")
 	if err != nil {
@@ -549,7 +563,7 @@ func (t *Task) AnswerQuestion(ctx context.Context, questionID string, payload an
 		t.command(
 			ctx,
 			t.client.ids.next(),
-			fields{"id": questionID, "answer": answer},
+			fields{"id": questionID, "answer": answer, "on_behalf_of": optional(options.OnBehalfOf)},
 			&struct{}{},
 			"TASK.ANSWER",
 		),
@@ -557,14 +571,19 @@ func (t *Task) AnswerQuestion(ctx context.Context, questionID string, payload an
 }
 
 // answer answers the question in the event with this generation; with 0, as Answer says.
-func (t *Task) answer(ctx context.Context, generation int64, payload any) (bool, error) {
+func (t *Task) answer(
+	ctx context.Context,
+	generation int64,
+	payload any,
+	onBehalfOf string,
+) (bool, error) {
 	status, err := t.get(ctx, 0, fields{"limit": 0})
 	if err != nil {
 		return false, err
 	}
 	if generation == 0 && status.State == "working" && status.QuestionID == 0 &&
 		!t.knowsOwnQuestion {
-		return t.answerOnlySubtask(ctx, payload)
+		return t.answerOnlySubtask(ctx, payload, onBehalfOf)
 	}
 	generation = orDefault(generation, t.lastEvent)
 	if status.QuestionID != 0 &&
@@ -585,6 +604,9 @@ func (t *Task) answer(ctx context.Context, generation int64, payload any) (bool,
 			"mq9-if-generation": strconv.FormatInt(status.Generation, 10),
 		},
 	}
+	if onBehalfOf != "" {
+		extra.headers[onBehalfOfHeader] = onBehalfOf
+	}
 	if t.seal != nil { // the answer names its question, so that the broker cannot use it for another one
 		asked, err := t.client.keys.openValue(question, "event", *t.seal)
 		if err != nil {
@@ -599,11 +621,11 @@ func (t *Task) answer(ctx context.Context, generation int64, payload any) (bool,
 			"the task is sealed: an answer needs the complete ID that Submit has returned",
 		)
 	}
-	_, err = t.client.post(ctx, t.address, payload, options, extra)
+	_, err = t.client.post(t.child.patient(ctx), t.address, payload, options, extra)
 	return isAccepted(err)
 }
 
-func (t *Task) answerOnlySubtask(ctx context.Context, payload any) (bool, error) {
+func (t *Task) answerOnlySubtask(ctx context.Context, payload any, person string) (bool, error) {
 	nodes, err := t.Tree(ctx)
 	if withCode(err, "UNKNOWN_COMMAND") != nil || withCode(err, "INVALID_REQUEST") != nil {
 		return false, nil // the broker has no subtasks
@@ -616,7 +638,7 @@ func (t *Task) answerOnlySubtask(ctx context.Context, payload any) (bool, error)
 	case 0:
 		return false, err
 	case 1:
-		return t.AnswerQuestion(ctx, nodes[0].Question.ID, payload)
+		return t.AnswerWith(ctx, payload, AnswerOptions{nodes[0].Question.ID, person})
 	}
 	return false, invalidRequest(
 		"%d subtasks ask: use AnswerQuestion, with a question from StreamWith or Tree",
@@ -686,7 +708,7 @@ func (t *Task) Delete(ctx context.Context) error {
 		return err
 	}
 	return t.client.call(
-		ctx,
+		t.child.patient(ctx),
 		0,
 		t.client.ids.next(),
 		nil,
@@ -742,7 +764,7 @@ func (t *Task) command(
 	if _, err := t.get(ctx, 0, fields{"limit": 0}); err != nil {
 		return err
 	}
-	return t.client.call(ctx, 0, msgID, body, into, name, t.address, t.task)
+	return t.client.call(t.child.patient(ctx), 0, msgID, body, into, name, t.address, t.task)
 }
 
 // follow repeats a request while no broker is available, for example because it restarts, until the deadline of the context.
@@ -788,6 +810,6 @@ func (t *Task) getAt(
 	wait time.Duration,
 	body fields,
 ) (*wireTask, error) {
-	reply := &wireTask{}
+	reply, ctx := &wireTask{}, t.child.patient(ctx)
 	return reply, t.client.call(ctx, wait, "", body, reply, "TASK.GET", address, t.task)
 }

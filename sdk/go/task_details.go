@@ -42,6 +42,8 @@ type StoredStep struct {
 	Error    string
 	// Result: only clients that may receive from the mailbox get it. A large one is a reference.
 	Result any
+	// Answered says who has given an answer. It is nil for other kinds, and whenever Result is hidden.
+	Answered *Answered
 }
 
 type wireStep struct {
@@ -80,6 +82,9 @@ func (w *wireStep) step() StoredStep {
 		value.rowValue = rowValue{Result: w.Value}
 	}
 	_ = value.decode(&step.Result) // it is a part of valid JSON
+	if w.Kind == kindAnswer && value.Answered != nil {
+		step.Answered = Ptr(value.answered())
+	}
 	return step
 }
 

@@ -243,7 +243,7 @@ func (t *RunningTask) repeatWith(
 				Text: "the lease of this message has ended",
 			}
 		}
-		err := request(lease)
+		err := t.stopIfCutOff(request(lease))
 		if errors.Is(err, ErrDeliveryLost) || errors.Is(err, ErrTaskEnded) {
 			t.stop(err)
 		}

@@ -5,6 +5,7 @@ package mq9
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"reflect"
 	"slices"
@@ -144,7 +145,9 @@ func (w *signalWait) take() error {
 	if err := w.beginNewWork(); err != nil {
 		return err
 	}
-	err := run.readSignals(w.ctx)
+	unlimited, cancel := withoutDeadline(w.ctx)
+	defer cancel()
+	err := run.readSignals(unlimited)
 	for err == nil {
 		dueMs := orDefault(begun, &row{}).DueMs
 		signal, last := run.signals.oldest(w.Name, dueMs, w.fits)
@@ -180,6 +183,9 @@ func (w *signalWait) take() error {
 				func(ctx context.Context) error { return run.waitForSignal(ctx, wait) },
 			)
 		}
+	}
+	if isPastDeadline(w.ctx) && errors.Is(err, ErrUnavailable) && !errors.Is(err, ErrTimeout) {
+		return w.ctx.Err() // The deadline has ended the wait, and not the outage.
 	}
 	return err
 }

@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"slices"
+	"strings"
 	"time"
 )
 
@@ -17,6 +19,30 @@ type Webhook struct {
 	// Last is the time of the last call, or zero. Problem says why this call has failed.
 	Last    time.Time
 	Problem string
+	// ConsoleURL is the start of the links to questions, or "".
+	ConsoleURL string `json:"console_url"`
+
+	events string // Separated by spaces, so that the struct is comparable.
+}
+
+const workWaiting = "mailbox.work_waiting"
+
+// Events returns what the broker announces, or nil if it announces only waiting work.
+func (w Webhook) Events() []string {
+	if w.events == "" {
+		return nil
+	}
+	return strings.Fields(w.events)
+}
+
+// WebhookOptions are the options of WebhookSetWith.
+type WebhookOptions struct {
+	// Secret has the same meaning as in WebhookSet.
+	Secret string
+	// Events can have "mailbox.work_waiting", which is the default, and "task.question_asked".
+	Events []string
+	// ConsoleURL is the address of the console, which the link to a question needs.
+	ConsoleURL string
 }
 
 // String omits the secret, because programs write records to their logs.
@@ -39,12 +65,29 @@ func (c *commands) WebhookSet(
 	ctx context.Context,
 	mailAddress, url, secret string,
 ) (*Webhook, error) {
-	return c.webhook(
-		ctx,
-		fields{"url": url, "secret": optional(secret)},
-		"WEBHOOK.SET",
-		mailAddress,
-	)
+	return c.WebhookSetWith(ctx, mailAddress, url, WebhookOptions{Secret: secret})
+}
+
+// WebhookSetWith is like WebhookSet, and can also announce questions.
+func (c *commands) WebhookSetWith(
+	ctx context.Context,
+	mailAddress, url string,
+	options WebhookOptions,
+) (*Webhook, error) {
+	body := fields{
+		"url":         url,
+		"secret":      optional(options.Secret),
+		"console_url": optional(options.ConsoleURL),
+	}
+	if options.Events != nil {
+		body["events"] = options.Events
+	}
+	webhook, err := c.webhook(ctx, body, "WEBHOOK.SET", mailAddress)
+	isNew := func(event string) bool { return event != workWaiting }
+	if err == nil && webhook.events == "" && slices.ContainsFunc(options.Events, isNew) {
+		return nil, needsNewestRelease("webhooks for questions")
+	}
+	return webhook, err
 }
 
 // WebhookGet returns the webhook of a mailbox. The error is ErrNotFound if it has none.
@@ -65,7 +108,8 @@ func (c *commands) webhook(
 	var reply struct {
 		Webhook struct {
 			Webhook
-			LastMs int64 `json:"last_ms"`
+			LastMs int64    `json:"last_ms"`
+			Events []string `json:"events"`
 		} `json:"webhook"`
 	}
 	if err := c.call(ctx, 0, "", body, &reply, command, mailAddress); err != nil {
@@ -73,5 +117,6 @@ func (c *commands) webhook(
 	}
 	webhook := reply.Webhook.Webhook
 	webhook.Last = momentMs(reply.Webhook.LastMs)
+	webhook.events = strings.Join(reply.Webhook.Events, " ")
 	return &webhook, nil
 }

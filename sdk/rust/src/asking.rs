@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::sleep;
 
+use crate::answers::{ANSWERED, Answered};
 use crate::arguments::argument_digests;
 use crate::calls::{Execution, Outcome};
 use crate::errors::Error;
@@ -30,13 +31,20 @@ use crate::spans::Span;
 use crate::step_store::result_in;
 use crate::values::Decoded;
 use crate::waits::{SETTLE, Wait};
-use crate::wire::unix_ms;
+use crate::wire::{short_reason, unix_ms};
 
 const REFERENCE_END: i64 = 1 << 48; // JSON keeps such a number exactly in every language
 const FITS: &str = "fits"; // in the value of an answer: its verdict
+const UNFIT: &str = "the answer does not fit the question";
 
-/// Whether an answer can become a value of the type that the function expects.
-type HasType = fn(&Decoded) -> bool;
+/// What the judge knows of the type that the function expects.
+#[derive(Clone, Copy)]
+struct AnswerType {
+    /// Whether an answer can become a value of it.
+    decodes: fn(&Decoded) -> bool,
+    /// Why a new answer does not count.
+    refusal: fn(&Decoded) -> Option<String>,
+}
 
 impl RunningTask {
     /// Ask the caller.
@@ -44,6 +52,8 @@ impl RunningTask {
     /// The first call does not return: the run ends here, and its future is dropped. When the answer has arrived, the
     /// function starts again, and this call returns the answer. So the work before it belongs into [steps](Self::step). The
     /// question must be the same in each run, unless it has a [`name`](crate::Ask::name).
+    ///
+    /// If an answer does not fit `T`, or lacks a field beside an unknown key, the caller gets the question again, with the reason.
     pub async fn ask<T: DeserializeOwned>(
         &self,
         question: &(impl Serialize + ?Sized),
@@ -83,11 +93,15 @@ impl RunningTask {
         }
         let question = self.link().own_call(question)?.0;
         let question = serde_json::from_str(&question.to_string()).unwrap_or(question); // as the next run finds it
-        let has_type: HasType = |answer| answer.decode::<T>().is_ok();
+        let kind = AnswerType {
+            decodes: |answer| answer.decode::<T>().is_ok(),
+            refusal: Decoded::refusal::<T>,
+        };
         loop {
-            let answer = ask(self.scope(), question.clone(), naming, rules, has_type).await;
+            let answer = ask(self.scope(), question.clone(), naming, rules, kind).await;
             let answer = self.link().own_call(answer)?;
             if answer.value[FITS] != false {
+                self.on_answered(naming.name.as_deref(), Answered::in_value(&answer.value));
                 return Ok(Outcome {
                     value: rules.converted(answer.value),
                     ..answer
@@ -102,7 +116,7 @@ async fn ask(
     question: Value,
     naming: &Naming,
     rules: &Rules,
-    has_type: HasType,
+    kind: AnswerType,
 ) -> Result<Outcome, Error> {
     let run = &scope.run;
     let fields = rules.for_broker(run.link.head().is_some())?;
@@ -128,13 +142,13 @@ async fn ask(
         Rules(rules.0.clone()),
     );
     run.perform(call, None, move |call| async move {
-        call.ask(asked, rules, has_type).await
+        call.ask(asked, rules, kind).await
     })
     .await
 }
 
 /// The verdict on an answer from the snapshot.
-fn is_accepted(answer: &Asked, rules: &Rules, has_type: HasType) -> bool {
+fn is_accepted(answer: &Asked, rules: &Rules, kind: AnswerType) -> bool {
     let value = &answer.row.value;
     if answer.is_unfit {
         return false;
@@ -142,19 +156,37 @@ fn is_accepted(answer: &Asked, rules: &Rules, has_type: HasType) -> bool {
     if value["default"] == true {
         return true;
     }
+    if answer.is_unread {
+        return refusal(value, rules, kind).is_none();
+    }
     // Release 0.7 has marked no rejection, but has asked the question again.
-    if answer.is_unread || answer.is_repeated {
+    if answer.is_repeated {
         return rules.permit(&result_in(value.clone()));
     }
     // An earlier run has accepted it. No row depends on it, so if it cannot become a value of the
     // present type, a new answer is better than a pause.
-    has_type(&result_in(rules.converted(value.clone())))
+    (kind.decodes)(&result_in(rules.converted(value.clone())))
+}
+
+/// Why a new answer does not count. A default is never judged, because its question would reopen
+/// for ever.
+fn refusal(value: &Value, rules: &Rules, kind: AnswerType) -> Option<String> {
+    if rules.0.get("approvers").is_some() && value.get(ANSWERED).is_none() {
+        return Some(
+            "the broker has not compared the sender of the answer with the approvers".into(),
+        );
+    }
+    let answer = result_in(value.clone());
+    if !rules.permit(&answer) {
+        return Some(UNFIT.into());
+    }
+    (kind.refusal)(&answer)
 }
 
 impl Execution {
     /// Give the call an answer from the snapshot, or else ask.
-    async fn ask(&self, asked: Asked, rules: Rules, has_type: HasType) -> Result<(), Error> {
-        let judge = |answer: &Asked| is_accepted(answer, &rules, has_type);
+    async fn ask(&self, mut asked: Asked, rules: Rules, kind: AnswerType) -> Result<(), Error> {
+        let judge = |answer: &Asked| is_accepted(answer, &rules, kind);
         while let Some(mut answer) = self.next_answer(&asked.question, &judge).await {
             if answer.is_unread {
                 let began = &self.record.began;
@@ -162,6 +194,10 @@ impl Execution {
                 Span::record_wait(&self.run, "answer", name, SystemTime::now());
             }
             if answer.is_unfit {
+                // The reason would show a sealed answer to the broker.
+                let is_plain = self.run.link.head().is_none();
+                let reason = refusal(&answer.row.value, &rules, kind).filter(|_| is_plain);
+                asked.rules["refusal"] = short_reason(reason.as_deref().unwrap_or(UNFIT)).into();
                 continue;
             }
             self.in_turn(unix_ms(self.run.link.current.create_time))

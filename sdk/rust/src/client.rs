@@ -20,6 +20,7 @@ use crate::message::{Message, Payload, public_address};
 use crate::names::Names;
 use crate::options::{Connect, Receive, Reply, SendMessage, StartAgent};
 use crate::own_agents::OwnAgents;
+use crate::patience::Patience;
 use crate::receive::Inboxes;
 use crate::retry::{Event, all};
 use crate::sealing::{MessageSeal, Sealer};
@@ -41,6 +42,7 @@ pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Client {
     pub(crate) core: Arc<Core>,
     pub(crate) timeout: Duration,
+    pub(crate) patience: Patience,
 }
 
 pub(crate) struct Core {
@@ -76,6 +78,7 @@ pub fn connect(servers: &str) -> Connect<Reply<Client>> {
         Ok(Client {
             core: Arc::new(Core::new(connection, sealer, LINGER)),
             timeout,
+            patience: Patience::Usual,
         })
     })
 }
@@ -144,6 +147,7 @@ impl Client {
         Self {
             core: self.core.clone(),
             timeout,
+            patience: Patience::Usual,
         }
     }
 

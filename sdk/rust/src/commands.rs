@@ -14,6 +14,7 @@ use tokio::task::yield_now;
 
 use crate::agent_key::known_key;
 use crate::client::Client;
+use crate::connection::Token;
 use crate::consumer::LEASE;
 use crate::context::take_context;
 use crate::delivery_pause::DeliveryPause;
@@ -129,10 +130,39 @@ impl Client {
         let _running = self.core.running_call();
         let identified = with_request_id(request);
         let request = identified.as_ref().unwrap_or(request);
+        let (token, start, mut earlier) = (rand::random(), Instant::now(), Earlier::default());
+        loop {
+            let (result, is_lost) = self
+                .exchange_until_deadline(request, token, earlier, &body, &decode)
+                .await;
+            let Some(failure) = result
+                .as_ref()
+                .err()
+                .filter(|failure| self.patience.waits_out(failure))
+            else {
+                return (result, is_lost);
+            };
+            earlier = Earlier {
+                is_lost: is_lost || matches!(failure, Error::Timeout(_)),
+                spent: start.elapsed(),
+            };
+        }
+    }
+
+    /// The part of `exchange` that has one deadline.
+    async fn exchange_until_deadline<T>(
+        &self,
+        request: &Request,
+        token: Token,
+        earlier: Earlier,
+        body: &impl Fn(Earlier) -> Vec<u8>,
+        decode: &impl Fn(&[u8]) -> Result<T, Error>,
+    ) -> (Result<T, Error>, bool) {
         let connection = &self.core.connection;
-        let limit = self.timeout.saturating_add(request.wait);
-        let (mut at_deadline, mut is_lost) = (None, false); // without a reason, the error at the deadline is TIMEOUT
-        let token = rand::random();
+        let limit = self
+            .patience
+            .limit(self.timeout.saturating_add(request.wait));
+        let (mut at_deadline, mut is_lost) = (None, earlier.is_lost); // without a reason, the error at the deadline is TIMEOUT
         let attempts = async {
             let (mut pauses, start) = (Backoff::new(), Instant::now());
             let congested_before = connection.congestion().total();
@@ -144,7 +174,10 @@ impl Client {
                     spent = start.elapsed();
                 }
                 at_deadline = None;
-                let payload = body(Earlier { is_lost, spent });
+                let payload = body(Earlier {
+                    is_lost,
+                    spent: earlier.spent + spent,
+                });
                 let response = connection.request(request, payload, token).await;
                 let failure = match response.and_then(|reply| decode(&reply)) {
                     Ok(result) => return Ok(result),
@@ -158,6 +191,7 @@ impl Client {
                 is_lost |= is_lost_by_broker;
                 let has_reason = !failure.is_response_lost();
                 if has_reason {
+                    self.patience.on_refused(&failure);
                     at_deadline = Some(failure);
                 }
                 pauses.pause().await;

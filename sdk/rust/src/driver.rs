@@ -25,11 +25,12 @@ use crate::inflight::{InflightMessages, Returned};
 use crate::leases::Lease;
 use crate::reference::Reference;
 use crate::retry::Backoff;
+use crate::step_store::without_empty;
 use crate::times::{self, duration_s};
 use crate::values::Decoded;
 use crate::wire::{WireMessage, list, text, time_ms, unix_ms};
 use crate::{
-    Agent, Attempt, Client, ContextMessage, Error, File, GroupInfo, Items, Json, Mailbox,
+    Agent, Answered, Attempt, Client, ContextMessage, Error, File, GroupInfo, Items, Json, Mailbox,
     MailboxInfo, Message, MsgIds, Part, Payload, Priority, Question, Routing, RoutingCandidate,
     Schedule, SendItem, StoredStep, Task, TaskEvent, TaskGroup, TaskNode, TaskStatus, Webhook,
     When, Worker,
@@ -629,7 +630,10 @@ async fn call_task(request: &Request, task: Task) -> Result<Value, Error> {
                 .transpose()?;
             let status = task.wait_for_result(timeout).await?;
             let origin = status.has_files.then(|| task.client.origin());
-            Ok(with_files(decoded(task.load_result(status).await?), origin))
+            Ok(with_files(
+                decoded(task.load_result(&task.client, status).await?),
+                origin,
+            ))
         }
         "input" => match task.stored_input().await? {
             Some((Decoded::Bytes(data), _)) => Ok(bytes(&data)),
@@ -712,13 +716,9 @@ async fn call_task(request: &Request, task: Task) -> Result<Value, Error> {
             Ok(json!({"$record": {}}))
         }
         "move" => Ok(unix_ms(with_options!(request, task.move_due()).await?).into()),
-        "answer" => match request.options.get("question").and_then(Value::as_str) {
-            Some(id) => task
-                .answer_question(id, request.payload(0))
-                .await
-                .map(Value::from),
-            None => task.answer(request.payload(0)).await.map(Value::from),
-        },
+        "answer" => with_options!(request, task.answer_with(request.payload(0)))
+            .await
+            .map(Value::from),
         "cancel" => task.cancel(&request.text(0)).await.map(Value::from),
         call => panic!("unknown call {call}"),
     }
@@ -807,8 +807,24 @@ fn part_record(part: Part) -> Value {
 }
 
 fn question_record(question: Question) -> Value {
-    record!(question: id value agent choices default;
-        "type": question.kind, "deadline_ms": question.deadline.map_or(0, unix_ms))
+    let record = record!(question: id value agent choices default;
+        "type": question.kind, "deadline_ms": question.deadline.map_or(0, unix_ms));
+    with_optional(
+        record,
+        json!({"approvers": question.approvers, "refusal": question.refusal}),
+    )
+}
+
+/// Adds the fields that a record has only if they are not empty.
+fn with_optional(mut record: Value, fields: Value) -> Value {
+    for (name, value) in without_empty(fields).as_object().unwrap() {
+        record["$record"][name] = value.clone();
+    }
+    record
+}
+
+fn answered_record(answered: Answered) -> Value {
+    record!(answered: user on_behalf_of is_default; "time_ms": answered.time.map_or(0, unix_ms))
 }
 
 fn node_record(node: TaskNode) -> Value {
@@ -822,8 +838,12 @@ fn attempt_record(attempt: Attempt) -> Value {
 }
 
 fn step_record(step: StoredStep) -> Value {
-    record!(step: number kind name attempt error result;
-        "time_ms": unix_ms(step.time), "duration_ms": step.duration.as_millis(), "due_ms": step.due.map_or(0, unix_ms))
+    let record = record!(step: number kind name attempt error result;
+        "time_ms": unix_ms(step.time), "duration_ms": step.duration.as_millis(), "due_ms": step.due.map_or(0, unix_ms));
+    with_optional(
+        record,
+        json!({"answered": step.answered.map(answered_record)}),
+    )
 }
 
 fn unix_s(time: Option<SystemTime>) -> i64 {
@@ -871,7 +891,8 @@ fn status_record(status: TaskStatus) -> Value {
     if status.result_object {
         record["$record"]["result_object"] = true.into();
     }
-    record
+    let answers = Vec::from_iter(status.answers.into_iter().map(answered_record));
+    with_optional(record, json!({"answers": answers}))
 }
 
 fn routing_record(routing: Routing) -> Value {
@@ -897,7 +918,11 @@ fn schedule_record(schedule: Schedule) -> Value {
 }
 
 fn webhook_record(webhook: Webhook) -> Value {
-    record!(webhook: url secret calls failures problem; "last_ms": webhook.last.map_or(0, unix_ms))
+    let record = record!(webhook: url secret calls failures problem; "last_ms": webhook.last.map_or(0, unix_ms));
+    with_optional(
+        record,
+        json!({"events": webhook.events, "console_url": webhook.console_url}),
+    )
 }
 
 fn event_record(event: TaskEvent) -> Value {

@@ -330,6 +330,13 @@ impl Error {
         )
     }
 
+    /// The error of a broker whose cluster lacks a feature, which is a plural.
+    pub(crate) fn needs_newest_release(feature: &str) -> Self {
+        Self::unavailable(format_args!(
+            "{feature} need the newest release on all brokers"
+        ))
+    }
+
     pub(crate) fn no_key(reason: impl fmt::Display) -> Self {
         Self::new("NO_KEY", format!("no key: {reason}"))
     }

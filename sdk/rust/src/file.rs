@@ -225,7 +225,7 @@ pub(crate) fn current_origin() -> Option<Origin> {
 
 impl Client {
     pub(crate) fn origin(&self) -> Origin {
-        Arc::new(AssertUnwindSafe(self.clone()))
+        Arc::new(AssertUnwindSafe(self.without_end()))
     }
 }
 

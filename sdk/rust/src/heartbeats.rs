@@ -14,6 +14,7 @@ use crate::agent::AgentState;
 use crate::client::{Client, Core};
 use crate::message::public_address;
 use crate::own_agents::OwnAgents;
+use crate::patience::Patience;
 
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(10); // after three missing ones, DISCOVER does not return the agent
 const CHECK: Duration = Duration::from_secs(1); // a heartbeat follows this long after a reconnect
@@ -181,6 +182,7 @@ async fn run(core: Weak<Core>, mut generation: u64) {
         let client = Client {
             core,
             timeout: HEARTBEAT,
+            patience: Patience::Usual,
         };
         client.core.heartbeats.renew(&client).await;
         client.core.heartbeats.start_reports();

@@ -14,6 +14,7 @@ use tokio::time::sleep;
 use crate::client::{Client, Core};
 use crate::errors::Error;
 use crate::options::AckOptions;
+use crate::patience::Patience;
 use crate::retry::all;
 
 const RENEWAL_TICK: Duration = Duration::from_millis(500); // between two checks, or less for short leases
@@ -168,6 +169,7 @@ async fn renew_all(core: Weak<Core>) {
         let client = Client {
             core,
             timeout: RENEWAL_TIMEOUT,
+            patience: Patience::Usual,
         };
         all(due.into_iter().map(|lease| lease.renew(client.clone()))).await;
     }

@@ -28,6 +28,7 @@ mod agent;
 mod agent_key;
 mod agent_mailbox;
 mod agent_names;
+mod answers;
 mod arguments;
 mod asking;
 mod calls;
@@ -73,6 +74,7 @@ mod outbox;
 mod own_agents;
 mod panics;
 mod paths;
+mod patience;
 mod pattern;
 mod probe;
 mod queries;
@@ -99,6 +101,7 @@ mod sends;
 mod sleeps;
 mod snapshots;
 mod spans;
+mod spellings;
 mod step_errors;
 mod step_results;
 mod step_store;
@@ -133,6 +136,7 @@ mod wire;
 mod workers;
 
 pub use agent::Agent;
+pub use answers::Answered;
 pub use client::{Client, connect};
 pub use consumer::{Worker, stop_signal};
 pub use content::Content;
@@ -150,10 +154,11 @@ pub use message::{
     Receipt, json,
 };
 pub use options::{
-    Ack, ChangeTasks, CheckReplay, Connect, Consume, CountTasks, CreateMailbox, Discover, Exclude,
-    Fetch, FindTask, ListMailboxes, ListTasks, Move, Nack, PauseMailbox, Query, ReadStream,
-    Receive, Reply, RetryWithInput, Route, SelectSchedule, SendMessage, SendSignal, SetSchedule,
-    SetWebhook, StartAgent, TaskResult, Unregister, UpdateMailbox, Watch, WatchRegistry,
+    Ack, Answer, ChangeTasks, CheckReplay, Connect, Consume, CountTasks, CreateMailbox, Discover,
+    Exclude, Fetch, FindTask, ListMailboxes, ListTasks, Move, Nack, PauseMailbox, Query,
+    ReadStream, Receive, Reply, RetryWithInput, Route, SelectSchedule, SendMessage, SendSignal,
+    SetSchedule, SetWebhook, StartAgent, TaskResult, Unregister, UpdateMailbox, Watch,
+    WatchRegistry,
 };
 pub use paths::AnnouncedServers;
 pub use questions::{Ask, Question};

@@ -374,6 +374,9 @@ impl Client {
 
     /// A part needs longer than other requests.
     pub(crate) fn for_parts(&self) -> Self {
-        self.with_timeout(self.timeout.max(PART_TIMEOUT))
+        Self {
+            timeout: self.timeout.max(PART_TIMEOUT),
+            ..self.clone()
+        }
     }
 }

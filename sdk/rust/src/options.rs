@@ -363,6 +363,17 @@ calls! {
     SetWebhook, WebhookOptions {
         /// The secret for the signatures, "whsec_...". Without it, the mailbox keeps its secret, or gets a new one.
         secret: String,
+        /// What the broker announces: "mailbox.work_waiting" (the default), and "task.question_asked".
+        events: Strings,
+        /// The address of the console, which the link to a question needs.
+        console_url: String,
+    }
+    /// Answers a question: [`Task::answer_with`](crate::Task::answer_with).
+    Answer, AnswerOptions {
+        /// The id of a [`Question`](crate::Question), which can be that of a subtask.
+        question: String,
+        /// The person for whom this program answers. The broker stores it as a claim of this user, and it grants nothing.
+        on_behalf_of: String,
     }
     /// Fetches messages: [`Client::fetch`](crate::Client::fetch).
     Fetch, FetchOptions + worker: String + version: String {

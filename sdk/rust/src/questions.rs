@@ -1,4 +1,4 @@
-//! Questions with choices, a type or a deadline: how a function asks them, and how a caller sees them.
+//! Questions with choices, a type, a deadline or approvers: how a function asks them, and how a caller sees them.
 
 use std::marker::PhantomData;
 use std::time::{Duration, SystemTime};
@@ -36,6 +36,10 @@ pub struct Question {
     pub default: Json,
     /// When the question ends without an answer.
     pub deadline: Option<SystemTime>,
+    /// The users and groups who may answer. Without them, everybody may.
+    pub approvers: Vec<String>,
+    /// Why the function has not accepted the previous answer, or "".
+    pub refusal: String,
 }
 
 impl Task {
@@ -67,6 +71,8 @@ impl Task {
             kind: text(&rules["type"]),
             default: Json::plain(rules["default"].clone()),
             deadline: optional_time_ms(&fields["deadline_ms"]),
+            approvers: list(&fields["approvers"]).iter().map(text).collect(),
+            refusal: text(&fields["refusal"]),
         }))
     }
 }
@@ -84,15 +90,26 @@ pub(crate) struct Naming {
 pub(crate) struct Rules(pub Value);
 
 impl Rules {
-    /// The broker learns only the deadline of a sealed question.
+    /// The broker learns only the deadline and the approvers of a sealed question.
     pub fn for_broker(&self, is_sealed: bool) -> Result<Value, Error> {
+        if self.0["approvers"] == json!([]) {
+            return Err(Error::invalid_request(
+                "`approvers` is empty, so nobody could answer",
+            ));
+        }
         match (self.0.get("timeout_ms"), self.0.get("default")) {
             (None, Some(_)) => Err(Error::invalid_request("`default` needs `timeout`")),
             (_, Some(_)) if is_sealed => Err(Error::invalid_request(
                 "a sealed task has no `default`: the broker cannot sign an answer",
             )),
-            (timeout, _) if is_sealed => {
-                Ok(timeout.map(|timeout| json!({"timeout_ms": timeout})).into())
+            _ if is_sealed => {
+                let mut fields = Value::Null;
+                for name in ["timeout_ms", "approvers"] {
+                    if let Some(value) = self.0.get(name) {
+                        fields[name] = value.clone();
+                    }
+                }
+                Ok(fields)
             }
             _ => Ok(self.0.clone()),
         }
@@ -137,7 +154,7 @@ impl Rules {
 pub struct Ask<T> {
     task: RunningTask,
     question: Result<Json, Error>, // or the error of an option
-    naming: Naming,
+    pub(crate) naming: Naming,
     rules: Rules,
     answer: PhantomData<fn() -> T>,
 }
@@ -195,6 +212,14 @@ impl<T> Ask<T> {
     /// The answer after the timeout. A sealed task cannot have one.
     pub fn default(self, answer: impl Serialize) -> Self {
         self.with("default", answer)
+    }
+
+    /// The only users who may answer, and groups as "group:NAME". The broker refuses all others.
+    pub fn approvers(self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.with(
+            "approvers",
+            Vec::<String>::from_iter(names.into_iter().map(Into::into)),
+        )
     }
 
     fn with(mut self, name: &str, value: impl Serialize) -> Self {

@@ -5,6 +5,7 @@
 //! nothing ahead. If the program stops waiting, the FETCH continues, because a message may be on its way. Such a message returns
 //! to the group at once.
 
+use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -21,6 +22,7 @@ use crate::leases::{Lease, keep};
 use crate::logs::caution;
 use crate::message::{Message, Source, public_address};
 use crate::options::FetchOptions;
+use crate::patience::{GRACE, Patience, Refusal, end_after, time_until};
 use crate::retry::{Backoff, Event, either};
 use crate::sealing::refusal;
 
@@ -76,6 +78,8 @@ struct Reading {
     fetching: Option<JoinHandle<Result<(), Error>>>,
     /// The last FETCH has failed. A lost reply may have leased a message to this connection.
     has_failed: bool,
+    /// Why the broker has not served the running FETCH so far.
+    refusal: Refusal,
 }
 
 /// The mailboxes from which a client receives, the latest use last.
@@ -92,8 +96,9 @@ impl Inboxes {
         sealed_only: bool,
     ) -> Result<Message, Error> {
         let (inbox, oldest) = self.select(mail_address, group_name);
+        let end = end_after(time);
         if let Some(oldest) = oldest {
-            oldest.close(client, true).await;
+            oldest.close(&client.until(end), true).await;
         }
         let Ok(mut reading) = inbox.reading.try_lock() else {
             let (address, advice) = (
@@ -104,7 +109,6 @@ impl Inboxes {
                 "another call receives from {address}; {advice}"
             )));
         };
-        let end = time.and_then(|time| Instant::now().checked_add(time));
         let received = either(
             reading.receive(client, &inbox, end, sealed_only),
             inbox.is_closing.wait(),
@@ -183,6 +187,7 @@ impl Inbox {
         client: Client,
         wait: Duration,
         has_failed: bool,
+        refusal: Refusal,
     ) -> Result<(), Error> {
         let returning = self.returning.lock().unwrap().take();
         if let Some(returning) = returning {
@@ -196,11 +201,12 @@ impl Inbox {
             fence: Some(true),
             ..Default::default()
         };
+        let patient = client.with_patience(Patience::UntilReply(refusal));
         let Batch {
             messages,
             lease: length,
             ..
-        } = client.fetch_leased(&self.mail_address, options).await?;
+        } = patient.fetch_leased(&self.mail_address, options).await?;
         let Some(message) = messages.into_iter().next() else {
             return Ok(());
         };
@@ -241,12 +247,13 @@ impl Reading {
         end: Option<Instant>,
         sealed_only: bool,
     ) -> Result<Message, Error> {
+        // The end of a FETCH that nobody has waited for says nothing about the present.
+        if let Some(ended) = self.fetching.take_if(|fetching| fetching.is_finished()) {
+            self.has_failed = !matches!(ended.await, Ok(Ok(())));
+        }
         let mut pauses = Backoff::new();
         loop {
-            let remaining = end.map_or(Duration::MAX, |end| {
-                end.saturating_duration_since(Instant::now())
-            });
-            match self.try_receive(client, inbox, remaining).await {
+            match self.try_receive(client, inbox, end).await {
                 Ok(Some((message, lease))) => {
                     let leased = Message {
                         source: Source::Client(client.clone(), lease.clone()),
@@ -260,12 +267,12 @@ impl Reading {
                 }
                 Ok(None) => {}
                 // Too many waiting workers are a temporary problem too.
-                Err(failure) if failure.is_retryable() && !remaining.is_zero() => {
+                Err(failure) if failure.is_retryable() && !time_until(end).is_zero() => {
                     warn!(
                         "cannot receive from {}: {failure}; retrying",
                         public_address(&inbox.mail_address)
                     );
-                    pauses.pause().await;
+                    let _ = timeout(time_until(end), pauses.pause()).await;
                     continue;
                 }
                 Err(failure) => return Err(failure),
@@ -284,27 +291,32 @@ impl Reading {
         &mut self,
         client: &Client,
         inbox: &Arc<Inbox>,
-        remaining: Duration,
+        end: Option<Instant>,
     ) -> Result<Option<Leased>, Error> {
-        self.acknowledge(client).await?;
+        self.acknowledge(&client.until(end)).await?;
         let (sender, mut receiver) = oneshot::channel();
         *inbox.waiter.lock().unwrap() = Some(sender);
-        // The broker replies to a new FETCH in time. An older one may wait longer than this call.
-        let limit = if self.fetching.is_some() {
-            remaining
+        // A new FETCH needs time for its reply. An older one may wait longer than this call.
+        let (connection, remaining) = (&client.core.connection, time_until(end));
+        let grace = if self.fetching.is_some() {
+            Duration::ZERO
         } else {
-            Duration::MAX
+            GRACE
         };
-        let fetch = || {
-            inbox
+        let fetching = self.fetching.get_or_insert_with(|| {
+            self.refusal = Refusal::default();
+            let (wait, refusal) = (remaining.min(WAIT), self.refusal.clone());
+            let fetch = inbox
                 .clone()
-                .fetch(client.clone(), remaining.min(WAIT), self.has_failed)
-        };
-        let fetching = self
-            .fetching
-            .get_or_insert_with(|| client.core.connection.runtime().spawn(fetch()));
-        let Ok(result) = timeout(limit, fetching).await else {
-            return Ok(None);
+                .fetch(client.clone(), wait, self.has_failed, refusal);
+            connection.runtime().spawn(fetch)
+        });
+        let limit = remaining.saturating_add(grace);
+        let Some(result) = connection.within(limit, None, Pin::new(fetching)).await else {
+            if !connection.is_connected() {
+                return Err(Error::unavailable(connection.health().not_connected()));
+            }
+            return self.refusal.lock().unwrap().take().map_or(Ok(None), Err);
         };
         self.fetching = None;
         let result = result.unwrap_or_else(|_| Err(Error::canceled("the client is closed")));

@@ -3,7 +3,7 @@
 //! A run is *durable* if its task has rows, or from its first step, sleep, signal, clean-up or name on. Only then it stores rows,
 //! and ends when it only waits. docs/design/replay.md#runs has the reasons.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
 use std::future::pending;
 use std::pin::pin;
@@ -13,6 +13,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::sync::Notify;
 
+use crate::answers::Answered;
 use crate::dispatcher::{Dispatcher, Sight};
 use crate::draining::LongestStep;
 use crate::errors::{Error, Failure, verdict};
@@ -87,6 +88,10 @@ pub(crate) struct State {
     pub aborted: Option<Error>,
     /// The worker drains, so another one continues.
     pub is_released: bool,
+    /// The `RetryLater` with which the worker gives the task back instead of its question.
+    pub release: Option<Error>,
+    /// By the name of the question. "" has the latest of all.
+    pub last_answers: HashMap<String, Answered>,
     /// The gates of the fan-outs and timeouts that have begun, and not ended.
     pub open_forms: Vec<Arc<Gate>>,
     pub longest_step: LongestStep,
@@ -291,7 +296,7 @@ impl Run {
                     Error::retry_later(Duration::ZERO, "the worker stops").into()
                 ))
             }
-            None => None,
+            None => self.state().release.take().map(|later| Err(later.into())),
         };
         if self.state().paused.is_some() && !self.is_dry {
             return self.pause().await.err().map(|later| Err(later.into()));
@@ -413,7 +418,13 @@ impl Run {
             if Box::pin(self.flush_events()).await.is_err() || self.state().is_released {
                 return;
             }
-            match Box::pin(self.hand_over(&waits)).await {
+            let handed_over =
+                match Box::pin(self.release_unless_enforced(first_question(&waits))).await {
+                    Ok(true) => return,
+                    Ok(false) => Box::pin(self.hand_over(&waits)).await,
+                    Err(failure) => Err(failure),
+                };
+            match handed_over {
                 Ok(()) => return self.link.stop(Stopped::Suspended),
                 Err(refusal) => self.waits.on_refused(&refusal),
             }

@@ -49,9 +49,13 @@ pub fn current_task() -> Option<RunningTask> {
 
 impl RunningTask {
     pub(crate) fn new(scope: Scope) -> Self {
+        let mut message = scope.run.link.first().clone();
+        if message.objects.is_some() {
+            message.read_with(&scope.run.link.patient_client());
+        }
         Self {
             id: scope.run.id.clone(),
-            message: scope.run.link.first().clone(),
+            message,
             scope,
         }
     }

@@ -189,6 +189,7 @@ impl Run {
     /// See `RunningTask::save`.
     pub async fn save(self: &Arc<Self>, value: Value) -> Result<(), Error> {
         self.state().saves.latest = Some(value.clone());
+        self.state().last_answers.clear(); // A run that starts from the snapshot never passes the questions.
         if self.id.is_empty() {
             return Ok(());
         }

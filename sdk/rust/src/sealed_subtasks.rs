@@ -14,6 +14,7 @@ use crate::task::Task;
 use crate::task_link::Link;
 use crate::times::optional_time_ms;
 use crate::values::JSON;
+use crate::wire::{list, text};
 
 const PLAIN_RECIPIENTS_MAX: usize = 1000; // With more, the warnings begin again.
 
@@ -102,6 +103,8 @@ impl Task {
             kind: String::new(),
             default: Json::plain(Value::Null),
             deadline: optional_time_ms(&fields["deadline_ms"]),
+            approvers: list(&fields["approvers"]).iter().map(text).collect(),
+            refusal: text(&fields["refusal"]),
         })
     }
 

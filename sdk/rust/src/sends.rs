@@ -75,8 +75,9 @@ async fn add_send(
     mut options: SendOptions,
 ) -> Result<(), Error> {
     let (_work, link) = (scope.run.waits.work(), &scope.run.link);
-    let address = link.client().look_up(to).await?; // the error for a name would come only with the result
-    link.client().resolve_option(&mut options.session).await?;
+    let client = link.patient_client();
+    let address = client.look_up(to).await?; // the error for a name would come only with the result
+    client.resolve_option(&mut options.session).await?;
     link.warn_if_plain(to, &options);
     let seal = MessageSeal::of(&address, &options);
     // A hash would let the broker guess a sealed payload.

@@ -5,7 +5,7 @@
 //!           "message": ...,                      the first message, if the next run gets an answer in its place
 //!           "questions": [[question, answer]],   the last one has no answer while the task asks; a remark can follow
 //!           "marks": [{...}],                    for each question: name, key, place, ref,
-//!                                                until_ms, call, saved, unread, unfit
+//!                                                until_ms, call, saved, unread, unfit, answered
 //!           "steps": 7}}                         the snapshot replaces the rows up to this number
 //! ```
 //!
@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use crate::answers::{ANSWERED, ANSWERED_HEADER};
 use crate::context::take_context;
 use crate::errors::Error;
 use crate::message::Message;
@@ -121,6 +122,7 @@ impl Snapshot {
                 "ref": (row.reference != position).then_some(row.reference), "until_ms": asked.until_ms, "call": asked.call,
                 "saved": asked.is_saved || (is_saving && asked.is_used),
                 "unread": asked.is_unread && !row.value.is_null(), "unfit": asked.is_unfit,
+                ANSWERED: row.value[ANSWERED],
             }))
         };
         let marks = Vec::from_iter((1..).zip(&kept).map(marks_of));
@@ -250,6 +252,10 @@ pub(crate) async fn load_snapshot(link: &Link) -> Result<Snapshot, Error> {
             if link.head().is_none() && header(&current.headers, "mq9-default").is_some() {
                 last.row.value["default"] = true.into();
             }
+            let record = header(&current.headers, ANSWERED_HEADER);
+            if let Some(record) = record.and_then(|record| serde_json::from_str(record).ok()) {
+                last.row.value[ANSWERED] = record;
+            }
             questions.push(Asked {
                 until_ms: 0,
                 is_unread: true,
@@ -283,8 +289,9 @@ fn questions_in(record: &Value, secret: &str) -> Vec<Asked> {
         };
         row.reference = marks["ref"].as_i64().unwrap_or(index as i64 + 1);
         if let Some(answer) = entry.get(1) {
-            row.value =
-                without_empty(json!({"bytes": entry[2] == BASE64, "default": entry[2] == DEFAULT}));
+            row.value = without_empty(
+                json!({"bytes": entry[2] == BASE64, "default": entry[2] == DEFAULT, ANSWERED: marks[ANSWERED]}),
+            );
             row.value["result"] = answer.clone();
         }
         let (until_ms, call) = (integer(&marks["until_ms"]), integer(&marks["call"]));

@@ -179,7 +179,7 @@ async fn submit(
     mut payload: Payload,
     mut options: SendOptions,
 ) -> Result<Task, Error> {
-    let (run, client) = (&scope.run, scope.run.link.client());
+    let (run, client) = (&scope.run, scope.run.link.patient_client());
     options.msg_id.take_if(|msg_id| msg_id.is_empty());
     check(run, to, &options)?;
     run.link.warn_if_plain(to, &options);
@@ -341,7 +341,7 @@ impl Submission {
         } = self;
         let (run, client, named) = (
             &scope.run,
-            scope.run.link.client(),
+            scope.run.link.patient_client(),
             record.and_then(|record| record.row_of(SUBTASK)),
         );
         let key = named
@@ -612,7 +612,10 @@ async fn start(
             async move { either(give_up_place_when_blocked(&run), run.waits.closed()).await },
         );
     }
-    Ok((link.client().submitted(&address, &reply, seal)?, reply))
+    Ok((
+        link.patient_client().submitted(&address, &reply, seal)?,
+        reply,
+    ))
 }
 
 /// A run that cannot end while it waits must not stop its agent, for example while a child waits for a person.

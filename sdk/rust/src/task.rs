@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tracing::warn;
 
+use crate::answers::{Answered, ON_BEHALF_OF_HEADER};
 use crate::client::Client;
 use crate::commands::Request;
 use crate::content::Content;
@@ -18,7 +19,8 @@ use crate::errors::Error;
 use crate::file::File;
 use crate::long_numbers;
 use crate::message::{Json, Payload, public_address};
-use crate::options::{Move, Reply, SendOptions, TaskResult};
+use crate::options::{Answer, Move, Reply, SendOptions, TaskResult};
+use crate::patience::{end_after, time_until};
 use crate::reference::{BYTES, OBJECT, Reference, cluster_of, corrupted, name_cluster};
 use crate::routing::Routing;
 use crate::sealing::{
@@ -113,6 +115,8 @@ pub struct TaskStatus {
     pub warnings: i64,
     /// The calls that differ, if a replay has paused the task.
     pub pause: Option<Pause>,
+    /// Who has answered the questions of the task, the oldest answer first.
+    pub answers: Vec<Answered>,
     pub(crate) has_files: bool, // in the result
 }
 
@@ -149,6 +153,10 @@ impl TaskStatus {
                 .collect(),
             warnings: integer(&fields["warnings"]),
             pause: Pause::from_waiting(&fields["waiting"]),
+            answers: list(&fields["answers"])
+                .iter()
+                .map(Answered::from_record)
+                .collect(),
             has_files: fields["result_files"] == true,
         }
     }
@@ -442,12 +450,13 @@ impl Task {
     pub fn result<T: DeserializeOwned + Send + 'static>(&self) -> TaskResult<Reply<T>> {
         let task = self.clone();
         TaskResult::call(move |options| async move {
+            let client = task.client.until(end_after(options.timeout));
             let status = task.wait_for_result(options.timeout).await?;
             if typeid::of::<T>() == typeid::of::<File>() && status.file().is_some() {
                 return task.value(status.result.0, true).decode();
             }
             let has_files = status.has_files;
-            let result = match task.load_result(status).await? {
+            let result = match task.load_result(&client, status).await? {
                 Decoded::Json(value) => task.value(value, has_files).decode(),
                 bytes => without_content(bytes.decode(), task.seal.is_some()),
             };
@@ -464,28 +473,26 @@ impl Task {
     pub fn open_result(&self) -> TaskResult<Reply<Content>> {
         let task = self.clone();
         TaskResult::call(move |options| async move {
-            let status = task.wait_for_result(options.timeout).await?;
-            let is_stored = status.result_object || status.file().is_some();
-            let is_long_number = long_numbers::digits_of(&status.result.0).is_some();
-            Ok(match status.result.0 {
-                value if is_stored => Content::stored(&task.client, Reference::from_value(&value)?),
-                Value::String(text) if !is_long_number => Content::inline(text.into()),
-                value => Content::inline(long_numbers::json_text(&value).into()),
-            })
+            content_of_result(&task.client, task.wait_for_result(options.timeout).await?)
         })
     }
 
     /// Write what [`open_result`](Self::open_result) returns to a file, which appears only when it is complete.
     pub fn save_result(&self, path: impl Into<PathBuf>) -> TaskResult<Reply<()>> {
-        let (mut opening, path) = (self.open_result(), path.into());
+        let (task, path) = (self.clone(), path.into());
         TaskResult::call(move |options| async move {
-            opening.options = options;
-            opening.await?.save(path).await
+            let client = task.client.until(end_after(options.timeout));
+            let status = task.wait_for_result(options.timeout).await?;
+            content_of_result(&client, status)?.save(path).await
         })
     }
 
     /// The result of a completed task.
-    pub(crate) async fn load_result(&self, status: TaskStatus) -> Result<Decoded, Error> {
+    pub(crate) async fn load_result(
+        &self,
+        client: &Client,
+        status: TaskStatus,
+    ) -> Result<Decoded, Error> {
         let is_file = status.file().is_some();
         if !status.result_object && !is_file {
             return Ok(Decoded::Json(status.result.0));
@@ -493,7 +500,7 @@ impl Task {
         let _work = self.child.as_deref().map(Child::work);
         let reference = Reference::from_value(&status.result.0)?;
         let content = Box::pin(
-            Content::stored(&self.client, reference.clone()).load("`open_result` or `save_result`"),
+            Content::stored(client, reference.clone()).load("`open_result` or `save_result`"),
         )
         .await?;
         let mut value = match reference.kind.as_str() {
@@ -538,22 +545,14 @@ impl Task {
         &self,
         timeout: Option<Duration>,
     ) -> Result<TaskStatus, Error> {
-        let (start, mut is_question_logged) = (Instant::now(), false);
+        let (end, mut is_question_logged) = (end_after(timeout), false);
+        let client = self.client.until(end);
         loop {
-            let remaining = timeout.map_or(Duration::MAX, |timeout| {
-                timeout.saturating_sub(start.elapsed())
-            });
-            let wait = TASK_WAIT.min(remaining / 10 * 9); // the reply must arrive before the deadline
-            let client = self
-                .client
-                .with_timeout(self.client.timeout.min(remaining - wait));
-            let end = timeout.and_then(|timeout| start.checked_add(timeout));
+            let wait = TASK_WAIT.min(time_until(end));
             let fields =
                 json!({"limit": 0, "after": GENERATION_MAX, "max_wait_ms": milliseconds(wait)});
-            let status = match follow(|| self.get(&client, wait, &fields), end).await {
-                Err(late @ Error::Timeout(_)) => {
-                    return Err(late.with_note(&self.why().await.unwrap_or_default()));
-                }
+            let status = match self.get(&client, wait, &fields).await {
+                Err(failure) if is_followed_on(&failure, end) => continue,
                 reply => self.status_from(&reply?)?,
             };
             if status.has_ended {
@@ -614,9 +613,31 @@ impl Task {
     ///
     /// Returns false if the task does not wait for this answer any more, for example because somebody else has answered.
     pub async fn answer(&self, payload: impl Into<Payload>) -> Result<bool, Error> {
-        let payload = payload.into();
+        self.answer_latest(&payload.into(), None).await
+    }
+
+    /// Like [`answer`](Self::answer), with options: `task.answer_with("yes").on_behalf_of("Bob").await?`.
+    pub fn answer_with(&self, payload: impl Into<Payload>) -> Answer<Reply<bool>> {
+        let (task, payload) = (self.clone(), payload.into());
+        Answer::call(move |options| async move {
+            let person = options
+                .on_behalf_of
+                .as_deref()
+                .filter(|name| !name.is_empty());
+            if let Some(person) = person {
+                task.check_claim(person).await?;
+            }
+            match &options.question {
+                Some(id) => task.answer_by_id(id, &payload, person).await,
+                None => task.answer_latest(&payload, person).await,
+            }
+        })
+    }
+
+    /// `person` is the one for whom this program answers.
+    async fn answer_latest(&self, payload: &Payload, person: Option<&str>) -> Result<bool, Error> {
         if let Some(id) = &self.question_id {
-            return self.answer_question(id, payload).await;
+            return self.answer_by_id(id, payload, person).await;
         }
         let (last_event, question, knows_own_question) = {
             let state = self.state.lock().unwrap();
@@ -632,13 +653,14 @@ impl Task {
             let Some(id) = self.only_question_of_subtask().await? else {
                 return Ok(false);
             };
-            return self.answer_question(&id, payload).await;
+            return self.answer_by_id(&id, payload, person).await;
         }
         self.answer_own(
             &reply,
-            &payload,
+            payload,
             (last_event != 0).then_some(last_event),
             (last_event != 0).then_some(question),
+            person,
         )
         .await
     }
@@ -672,10 +694,24 @@ impl Task {
         id: &str,
         payload: impl Into<Payload>,
     ) -> Result<bool, Error> {
-        let payload = payload.into();
+        self.answer_by_id(id, &payload.into(), None).await
+    }
+
+    async fn answer_by_id(
+        &self,
+        id: &str,
+        payload: &Payload,
+        person: Option<&str>,
+    ) -> Result<bool, Error> {
         if let Some(generation) = own_generation(id) {
             return self
-                .answer_own(&self.current().await?, &payload, Some(generation), None)
+                .answer_own(
+                    &self.current().await?,
+                    payload,
+                    Some(generation),
+                    None,
+                    person,
+                )
                 .await;
         }
         match Decoded::new(
@@ -689,7 +725,7 @@ impl Task {
                 let Some(answer) = self.answer_for_subtask(id, answer).await? else {
                     return Ok(false);
                 };
-                let fields = json!({"id": id, "answer": answer});
+                let fields = json!({"id": id, "answer": answer, "on_behalf_of": person});
                 is_accepted(self.change("TASK.ANSWER", &fields, None).await)
             }
         }
@@ -701,6 +737,7 @@ impl Task {
         payload: &Payload,
         generation: Option<i64>,
         question: Option<Value>,
+        person: Option<&str>,
     ) -> Result<bool, Error> {
         let mut status = TaskStatus::from_reply(String::new(), current);
         let address = self.address();
@@ -722,10 +759,11 @@ impl Task {
             }
         };
         let (seal, generation) = (self.answer_seal(&question)?, status.generation.to_string());
-        let headers = [
+        let mut headers = vec![
             ("mq9-task", self.parts().1),
             ("mq9-if-generation", &generation),
         ];
+        headers.extend(person.map(|person| (ON_BEHALF_OF_HEADER, person)));
         is_accepted(
             self.client
                 .post(&address, payload, SendOptions::default(), &headers, seal)
@@ -917,6 +955,17 @@ impl Task {
     }
 }
 
+/// The result of a completed task as a stream.
+fn content_of_result(client: &Client, status: TaskStatus) -> Result<Content, Error> {
+    let is_stored = status.result_object || status.file().is_some();
+    let is_long_number = long_numbers::digits_of(&status.result.0).is_some();
+    Ok(match status.result.0 {
+        value if is_stored => Content::stored(client, Reference::from_value(&value)?),
+        Value::String(text) if !is_long_number => Content::inline(text.into()),
+        value => Content::inline(long_numbers::json_text(&value).into()),
+    })
+}
+
 fn is_accepted(reply: Result<Value, Error>) -> Result<bool, Error> {
     match reply {
         Err(Error::TaskChanged(_) | Error::TaskEnded(_)) => Ok(false),
@@ -931,14 +980,19 @@ pub(crate) async fn follow<F: Future<Output = Result<Value, Error>>>(
 ) -> Result<Value, Error> {
     loop {
         match get().await {
-            Err(failure)
-                if failure.is_unavailable() && end.is_none_or(|end| Instant::now() < end) =>
-            {
-                warn!("cannot follow a task: {failure}; retrying");
-            }
+            Err(failure) if is_followed_on(&failure, end) => {}
             result => return result,
         }
     }
+}
+
+/// Whether a request with this error is repeated, which the log then says.
+fn is_followed_on(failure: &Error, end: Option<Instant>) -> bool {
+    let is_repeated = failure.is_unavailable() && !time_until(end).is_zero();
+    if is_repeated {
+        warn!("cannot follow a task: {failure}; retrying");
+    }
+    is_repeated
 }
 
 /// A position in the events of a task.

@@ -7,11 +7,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::take;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tokio::time::timeout;
 use tracing::warn;
 
 use crate::client::Client;
@@ -20,6 +19,7 @@ use crate::errors::Error;
 use crate::keys::hex_digest;
 use crate::message::{Payload, public_address};
 use crate::options::{Headers, Reply, SendMessage, SendOptions, TaskResult};
+use crate::patience::{end_after, time_until};
 use crate::retry::in_order;
 use crate::sealing::{Head, MessageSeal};
 use crate::stream::{Cursor, Items};
@@ -102,14 +102,15 @@ impl TaskGroup {
         let mut ends = Ends::new(self);
         TaskResult::call(move |options| async move {
             let (limit, mut results) = (options.timeout.unwrap_or(Duration::MAX), BTreeMap::new());
-            let Ok(collected) = timeout(limit, ends.collect(&mut results)).await else {
+            let collected = ends.collect(end_after(options.timeout), &mut results).await;
+            if collected.as_ref().is_err_and(Error::is_unavailable) && !ends.has_time() {
                 let text = format!(
                     "not all results after {} s: {} tasks are completed",
                     limit.as_secs_f64(),
                     results.len()
                 );
                 return Err(Error::new("TIMEOUT", text));
-            };
+            }
             collected?;
             if results.len() < ends.count {
                 let reason = format!(
@@ -171,6 +172,7 @@ struct Ends {
     page: VecDeque<Task>,
     has_ended: bool,
     is_question_logged: bool,
+    end: Option<Instant>, // of the call that waits for the results
 }
 
 impl Ends {
@@ -182,12 +184,21 @@ impl Ends {
             page: VecDeque::new(),
             has_ended: false,
             is_question_logged: false,
+            end: None,
         }
     }
 
+    fn has_time(&self) -> bool {
+        !time_until(self.end).is_zero()
+    }
+
     async fn read(&mut self) -> Result<(), Error> {
-        let fields = json!({"after": self.after, "limit": BATCH_REQUESTS_MAX, "max_wait_ms": milliseconds(TASK_WAIT)});
-        let reply = follow(|| self.group.get(TASK_WAIT, fields.clone()), None).await?;
+        let get = || {
+            let wait = TASK_WAIT.min(time_until(self.end));
+            let fields = json!({"after": self.after, "limit": BATCH_REQUESTS_MAX, "max_wait_ms": milliseconds(wait)});
+            self.group.get(wait, fields)
+        };
+        let reply = follow(get, self.end).await?;
         self.page = list(&reply["tasks"])
             .iter()
             .map(|item| self.group.task(item))
@@ -209,21 +220,28 @@ impl Ends {
     /// Add the results of all tasks, by their indexes.
     async fn collect<T: DeserializeOwned + Send + 'static>(
         &mut self,
+        end: Option<Instant>,
         results: &mut BTreeMap<usize, T>,
     ) -> Result<(), Error> {
+        (self.end, self.group.client) = (end, self.group.client.until(end));
         while !self.has_ended {
             self.read().await?;
+            // After the limit, only a full page says that more tasks have ended already.
+            let is_late = !self.has_time() && self.page.len() < BATCH_REQUESTS_MAX;
             let tasks = take(&mut self.page);
             let page = in_order(
                 tasks
                     .iter()
-                    .map(|task| task.result::<T>().into_future())
+                    .map(|task| task.result::<T>().timeout(time_until(end)).into_future())
                     .collect(),
             )
             .await;
             for (task, result) in tasks.iter().zip(page) {
                 let index = task.index().unwrap_or_default();
                 results.insert(index, result.map_err(|failure| naming(index, failure))?);
+            }
+            if is_late && !self.has_ended {
+                return Err(Error::new("TIMEOUT", "some tasks have not ended"));
             }
         }
         Ok(())

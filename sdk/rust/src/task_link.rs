@@ -224,6 +224,11 @@ impl Link {
         self.stopped.get().is_some()
     }
 
+    /// Whether the function has neither ended, nor must stop.
+    pub fn is_running(&self) -> bool {
+        !self.is_stopped() && !self.has_ended.load(Ordering::Relaxed)
+    }
+
     /// An error if the function must not work any more.
     pub fn check_running(&self, call: &str) -> Result<(), Error> {
         if let Some(Stopped::Canceled(reason)) = self.stopped.get() {
@@ -571,11 +576,11 @@ impl Link {
 
     /// The address of a subtask, which must never change. For a name in another cluster, this
     /// waits while the broker can neither ask that cluster, nor knows its last reply.
-    pub async fn address_of_subtask(&self, text: &str) -> Result<String, Error> {
+    pub async fn address_of_subtask(self: &Arc<Self>, text: &str) -> Result<String, Error> {
         let mut pauses = Backoff::new();
         loop {
             match self.client().confirm_at_peer(text).await {
-                Ok(()) => return self.client().look_up(text).await,
+                Ok(()) => return self.patient_client().look_up(text).await,
                 Err(failure) if self.lease().is_none() => return Err(failure),
                 Err(_) => sleep(pauses.next(rand::random())).await,
             }
@@ -681,7 +686,9 @@ impl Link {
                     );
                     pauses.pause().await;
                 }
-                Err(failure @ (Error::DeliveryLost(_) | Error::TaskEnded(_))) => {
+                Err(
+                    failure @ (Error::DeliveryLost(_) | Error::TaskEnded(_) | Error::Canceled(_)),
+                ) => {
                     self.stop(Stopped::Canceled(failure.clone()));
                     return Err(failure);
                 }

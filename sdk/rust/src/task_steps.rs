@@ -5,11 +5,12 @@ use std::time::{Duration, SystemTime};
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use crate::answers::{ANSWERED, Answered};
 use crate::client::Client;
 use crate::errors::Error;
 use crate::message::Json;
 use crate::options::{Reply, SendSignal};
-use crate::rows::{CALLS, check_name};
+use crate::rows::{ANSWER, CALLS, check_name};
 use crate::sealing::{Head, TaskSeal, new_id, stored_name};
 use crate::step_store::result_in;
 use crate::task::Task;
@@ -17,7 +18,8 @@ use crate::times::optional_time_ms;
 use crate::wire::{integer, list, text, time_ms};
 
 // See docs/design/replay.md#journal.
-const VALUE_FIELDS: [&str; 18] = [
+const VALUE_FIELDS: [&str; 19] = [
+    ANSWERED,
     "exception",
     "nested_keys",
     "node",
@@ -62,6 +64,8 @@ pub struct StoredStep {
     /// The result of the step. Only a client that may receive from the mailbox gets it, and not for
     /// a sealed task. A large result is a reference.
     pub result: Json,
+    /// Who has given an answer. It is `None` for other kinds, and whenever `result` is hidden.
+    pub answered: Option<Answered>,
 }
 
 impl StoredStep {
@@ -90,6 +94,8 @@ impl StoredStep {
             duration: Duration::from_millis(integer(&fields["duration_ms"]).unsigned_abs()),
             due: optional_time_ms(&fields["due_ms"]),
             error: text(&fields["error"]),
+            answered: (fields["kind"] == ANSWER && value.get(ANSWERED).is_some())
+                .then(|| Answered::in_value(&value)),
             result: Json::plain(if is_of_client {
                 result_in(value).into_json()
             } else {

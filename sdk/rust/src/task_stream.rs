@@ -116,7 +116,10 @@ impl Cursor for Parts {
         let value = if is_file {
             Value::Null
         } else {
-            self.task.load_result(status).await?.into_json()
+            self.task
+                .load_result(&self.task.client, status)
+                .await?
+                .into_json()
         };
         let (value, cursor) = (
             self.task.value(value, has_files),

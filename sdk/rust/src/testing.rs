@@ -29,6 +29,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 pub use self::crashes::{CrashReport, Repeat};
+pub use self::script::User;
 use self::script::{Crashes, Script, Timed, address_key};
 use self::stand_in::{ADDRESS, StandIn};
 use crate::client::{Client, Core};
@@ -36,6 +37,7 @@ use crate::connection::Connection;
 use crate::consumer::Worker;
 use crate::errors::{Error, Failure};
 use crate::message::{Json, Payload};
+use crate::patience::Patience;
 use crate::retry::Event;
 use crate::running_task::RunningTask;
 use crate::sealing::Sealer;
@@ -113,6 +115,17 @@ impl Simulation {
         self
     }
 
+    /// An answer of a certain user, whom [`RunningTask::last_answer`] returns. All other answers
+    /// come from an approver without a name.
+    pub fn answer_by(mut self, question: &str, user: User, answer: impl Serialize) -> Self {
+        let answer = Timed {
+            user,
+            ..timed(Duration::ZERO, answer)
+        };
+        self.script.answers.add(question, Some(answer));
+        self
+    }
+
     /// Nobody answers this question, so its timeout passes.
     pub fn no_answer(mut self, question: &str) -> Self {
         self.script.answers.add(question, None);
@@ -186,6 +199,7 @@ impl Simulation {
             let client = Client {
                 core: Arc::new(core),
                 timeout: CALL_TIMEOUT,
+                patience: Patience::Usual,
             };
             let _worker = (self.start_worker)(&client);
             has_ended.wait().await;
@@ -206,6 +220,7 @@ fn timed(delay: Duration, value: impl Serialize) -> Timed {
     Timed {
         delay_ms: delay.as_millis().try_into().unwrap_or(i64::MAX),
         value: scripted(value),
+        ..Timed::default()
     }
 }
 

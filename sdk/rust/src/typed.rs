@@ -5,8 +5,10 @@
 //! a zone behind a time of Java.
 
 use std::any::type_name;
+use std::cell::RefCell;
 use std::fmt::{self, Display};
 use std::iter::Enumerate;
+use std::ptr;
 use std::slice;
 use std::str::FromStr;
 
@@ -18,22 +20,52 @@ use serde::{Deserializer, forward_to_deserialize_any};
 use serde_json::{Map, Value, map};
 
 use crate::long_numbers::{self, digits_of, must_be_exact, significant_digits};
+use crate::spellings::Gap;
 
 const FLOAT_CHARS_MAX: usize = 7; // an `f32` keeps every integer of this length
 
 /// Converts a value, which can have long numbers.
 pub(crate) fn from_value<T: DeserializeOwned>(value: &Value) -> Result<T, Misfit> {
+    read(value).0
+}
+
+/// Like `from_value`. It also returns the objects that lack a field beside an unknown key.
+pub(crate) fn read<T: DeserializeOwned>(value: &Value) -> (Result<T, Misfit>, Vec<Gap<'_>>) {
+    read_with(value, None)
+}
+
+/// Whether an object in a value has filled the field with this name, under an alias.
+pub(crate) fn is_filled<T: DeserializeOwned>(
+    value: &Value,
+    object: &Map<String, Value>,
+    name: &'static str,
+) -> bool {
+    let (result, _) = read_with::<T>(value, Some((object, name)));
+    result.is_err_and(|misfit| misfit.is_duplicate)
+}
+
+/// A further key for one object, which the reader adds at its end.
+type AddedKey<'a> = Option<(&'a Map<String, Value>, &'static str)>;
+
+fn read_with<'a, T: DeserializeOwned>(
+    value: &'a Value,
+    added_key: AddedKey<'a>,
+) -> (Result<T, Misfit>, Vec<Gap<'a>>) {
     // A visitor can be used only once, so each type that refuses a zone costs another pass.
-    let mut zoneless = Vec::new();
+    let mut pass = Pass {
+        added_key,
+        ..Pass::default()
+    };
     loop {
-        match T::deserialize(Reader {
-            value,
-            zoneless: &zoneless,
-        }) {
-            Err(Misfit {
-                refuses_zone: Some(visitor),
-                ..
-            }) => zoneless.push(visitor),
+        let result = T::deserialize(Reader { value, pass: &pass });
+        match (result, pass.gaps.take()) {
+            (
+                Err(Misfit {
+                    refuses_zone: Some(visitor),
+                    ..
+                }),
+                _,
+            ) => pass.zoneless.push(visitor),
             result => return result,
         }
     }
@@ -60,6 +92,7 @@ pub(crate) struct Misfit {
     reason: String,
     place: String,
     refuses_zone: Option<&'static str>, // the type of the visitor
+    is_duplicate: bool,
 }
 
 impl Misfit {
@@ -90,17 +123,33 @@ impl de::Error for Misfit {
             reason: reason.to_string(),
             place: String::new(),
             refuses_zone: None,
+            is_duplicate: false,
+        }
+    }
+
+    fn duplicate_field(field: &'static str) -> Self {
+        Self {
+            is_duplicate: true,
+            ..Self::custom(format_args!("duplicate field `{field}`"))
         }
     }
 }
 
-#[derive(Clone, Copy)]
-struct Reader<'a> {
-    value: &'a Value,
-    zoneless: &'a [&'static str], // the visitors that get a time without the name of its zone
+/// What the readers of all parts of a value share.
+#[derive(Default)]
+struct Pass<'a> {
+    zoneless: Vec<&'static str>, // the visitors that get a time without the name of its zone
+    added_key: AddedKey<'a>,
+    gaps: RefCell<Vec<Gap<'a>>>,
 }
 
-impl<'a> Reader<'a> {
+#[derive(Clone, Copy)]
+struct Reader<'a, 'p> {
+    value: &'a Value,
+    pass: &'p Pass<'a>,
+}
+
+impl<'a, 'p> Reader<'a, 'p> {
     fn number(self) -> Option<String> {
         match self.value {
             Value::Number(number) => Some(number.to_string()),
@@ -111,7 +160,7 @@ impl<'a> Reader<'a> {
     fn visit_text<V: Visitor<'a>>(self, text: &'a str, visitor: V) -> Result<V::Value, Misfit> {
         match without_zone(text) {
             None => visitor.visit_borrowed_str(text),
-            Some(time) if self.zoneless.contains(&type_name::<V>()) => {
+            Some(time) if self.pass.zoneless.contains(&type_name::<V>()) => {
                 visitor.visit_borrowed_str(time)
             }
             Some(_) => visitor.visit_borrowed_str(text).map_err(|misfit| Misfit {
@@ -134,8 +183,13 @@ impl<'a> Reader<'a> {
         Ok(result)
     }
 
-    fn fields(self, fields: &'a Map<String, Value>) -> Fields<'a> {
+    fn fields(self, fields: &'a Map<String, Value>) -> Fields<'a, 'p> {
+        let added_key = self
+            .pass
+            .added_key
+            .filter(|(object, _)| ptr::eq(*object, fields));
         Fields {
+            added_key: added_key.map(|(_, name)| name),
             owner: self,
             rest: fields.iter(),
             current: None,
@@ -196,7 +250,7 @@ macro_rules! wide_integers {
     )*};
 }
 
-impl<'a> Deserializer<'a> for Reader<'a> {
+impl<'a> Deserializer<'a> for Reader<'a, '_> {
     type Error = Misfit;
 
     fn deserialize_any<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, Misfit> {
@@ -235,6 +289,20 @@ impl<'a> Deserializer<'a> for Reader<'a> {
                 .map_err(Misfit::custom),
             _ => self.deserialize_any(visitor),
         }
+    }
+
+    fn deserialize_struct<V: Visitor<'a>>(
+        self,
+        _: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Misfit> {
+        let gap = self
+            .value
+            .as_object()
+            .and_then(|object| Gap::between(object, fields));
+        self.pass.gaps.borrow_mut().extend(gap);
+        self.deserialize_any(visitor)
     }
 
     fn deserialize_newtype_struct<V: Visitor<'a>>(
@@ -279,13 +347,13 @@ impl<'a> Deserializer<'a> for Reader<'a> {
     forward_to_deserialize_any! {
         <V: Visitor<'a>>
         bool i8 i16 i32 i64 u8 u16 u32 u64 char str string bytes byte_buf unit unit_struct tuple
-        tuple_struct struct identifier
+        tuple_struct identifier
     }
 }
 
-struct Items<'a>(Reader<'a>, Enumerate<slice::Iter<'a, Value>>);
+struct Items<'a, 'p>(Reader<'a, 'p>, Enumerate<slice::Iter<'a, Value>>);
 
-impl<'a> SeqAccess<'a> for Items<'a> {
+impl<'a> SeqAccess<'a> for Items<'a, '_> {
     type Error = Misfit;
 
     fn next_element_seed<S: DeserializeSeed<'a>>(
@@ -301,13 +369,14 @@ impl<'a> SeqAccess<'a> for Items<'a> {
     }
 }
 
-struct Fields<'a> {
-    owner: Reader<'a>,
+struct Fields<'a, 'p> {
+    owner: Reader<'a, 'p>,
+    added_key: Option<&'static str>,
     rest: map::Iter<'a>,
     current: Option<(&'a String, &'a Value)>,
 }
 
-impl<'a> MapAccess<'a> for Fields<'a> {
+impl<'a> MapAccess<'a> for Fields<'a, '_> {
     type Error = Misfit;
 
     fn next_key_seed<S: DeserializeSeed<'a>>(
@@ -315,8 +384,9 @@ impl<'a> MapAccess<'a> for Fields<'a> {
         seed: S,
     ) -> Result<Option<S::Value>, Misfit> {
         self.current = self.rest.next();
-        self.current
-            .map(|(name, _)| seed.deserialize(Key(name)))
+        let name = self.current.map(|(name, _)| name.as_str());
+        name.or_else(|| self.added_key.take())
+            .map(|name| seed.deserialize(Key(name)))
             .transpose()
     }
 

@@ -10,6 +10,7 @@ use serde_json::Value;
 use crate::errors::Error;
 use crate::long_numbers;
 use crate::options::Headers;
+use crate::spellings::typing_error;
 use crate::typed;
 use crate::wire::header;
 
@@ -71,6 +72,25 @@ impl Decoded {
             scalar => T::deserialize(Value::String(long_numbers::json_text(scalar))).ok(),
         };
         typed::from_value(value).or_else(|failure| other().ok_or_else(|| unexpected(&failure)))
+    }
+
+    /// Why a person must correct this answer: it has another type, or may have a typing error.
+    pub fn refusal<T: DeserializeOwned>(&self) -> Option<String> {
+        let failure = self
+            .decode::<T>()
+            .err()
+            .map(|failure| failure.text().into());
+        let Self::Json(value) = self else {
+            return failure;
+        };
+        // A person can only type text, so the JSON in it has the better reason.
+        let is_read_as_json = typed::read::<T>(value).0.is_err();
+        let text = value.as_str().filter(|_| is_read_as_json);
+        match text.and_then(|text| long_numbers::parse(text.as_bytes()).ok()) {
+            Some(inner) => typing_error::<T>(&inner)
+                .or_else(|| Some(typed::read::<T>(&inner).0.err()?.to_string())),
+            None => typing_error::<T>(value).or(failure),
+        }
     }
 
     /// Returns the value as JSON. Bytes are a list of numbers, which serde reads as `Vec<u8>`.

@@ -9,7 +9,9 @@ use crate::client::Client;
 use crate::errors::Error;
 use crate::options::{Reply, SetWebhook};
 use crate::times::optional_time_ms;
-use crate::wire::{integer, text};
+use crate::wire::{integer, list, text};
+
+const WORK_WAITING: &str = "mailbox.work_waiting";
 
 /// The webhook of a mailbox. `Debug` does not show its secret.
 #[derive(Clone)]
@@ -27,6 +29,10 @@ pub struct Webhook {
     pub last: Option<SystemTime>,
     /// Why this call has failed, or "".
     pub problem: String,
+    /// What the broker announces. It is empty if that is only waiting work.
+    pub events: Vec<String>,
+    /// The start of the links to questions, or "".
+    pub console_url: String,
 }
 
 impl Webhook {
@@ -39,6 +45,8 @@ impl Webhook {
             failures: integer(&fields["failures"]),
             last: optional_time_ms(&fields["last_ms"]),
             problem: text(&fields["problem"]),
+            events: list(&fields["events"]).iter().map(text).collect(),
+            console_url: text(&fields["console_url"]),
         }
     }
 }
@@ -52,6 +60,8 @@ impl fmt::Debug for Webhook {
             .field("failures", &self.failures)
             .field("last", &self.last)
             .field("problem", &self.problem)
+            .field("events", &self.events)
+            .field("console_url", &self.console_url)
             .finish_non_exhaustive()
     }
 }
@@ -62,11 +72,20 @@ impl Client {
     pub fn webhook_set(&self, mail_address: &str, url: &str) -> SetWebhook<Reply<Webhook>> {
         let (client, address, url) = (self.clone(), mail_address.to_owned(), url.to_owned());
         SetWebhook::call(move |options| async move {
-            let fields = json!({"url": url, "secret": options.secret});
-            client
-                .call("WEBHOOK.SET", &[&address], fields)
-                .await
-                .map(Webhook::from_reply)
+            let fields = json!({
+                "url": url, "secret": options.secret, "events": options.events, "console_url": options.console_url,
+            });
+            let webhook =
+                Webhook::from_reply(client.call("WEBHOOK.SET", &[&address], fields).await?);
+            let has_new_event = options
+                .events
+                .iter()
+                .flatten()
+                .any(|event| event != WORK_WAITING);
+            if has_new_event && webhook.events.is_empty() {
+                return Err(Error::needs_newest_release("webhooks for questions"));
+            }
+            Ok(webhook)
         })
     }
 

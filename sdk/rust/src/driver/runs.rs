@@ -13,8 +13,8 @@ use tokio::sync::mpsc::{self, UnboundedReceiver};
 use tokio::task::JoinSet;
 
 use super::{
-    Given, OBJECTS, Object, Request, Sent, decoded, describe, keep_file, keep_task, message_record,
-    message_value, shown,
+    Given, OBJECTS, Object, Request, Sent, answered_record, decoded, describe, keep_file,
+    keep_task, message_record, message_value, shown,
 };
 use crate::errors::Failure;
 use crate::questions::{Naming, Rules};
@@ -270,6 +270,8 @@ impl Actor {
                 None => task.wait_for(name).await,
             },
             "ask" => ask(request, task, argument).await,
+            "approve" => approve(request, task, argument).await.map(Value::from),
+            "last_answer" => Ok(task.last_answer_to(name).map(answered_record).into()),
             "submit" => Ok(keep_task(
                 request,
                 with_options!(request, task.submit(name, request.payload(1))).await?,
@@ -347,12 +349,21 @@ fn with_step_options<T>(
     Ok(step)
 }
 
+#[derive(Deserialize, Serialize)]
+struct Booking {
+    name: String,
+    nights: Option<i64>,
+}
+
 async fn ask(request: &Request, task: &RunningTask, question: &Value) -> Result<Value, Error> {
     if request.options.is_empty() {
         return task
             .answer_to::<Value>(Json::new(question), &Naming::default(), &Rules::default())
             .await
             .map(|answer| decoded(result_in(answer.value))); // the answer can be bytes
+    }
+    if request.options.get("type") == Some(&json!("booking")) {
+        return Ok(json!(task.ask::<Booking>(question).await?));
     }
     let mut ask = task.ask_for(question);
     for (name, value) in &request.options {
@@ -361,10 +372,24 @@ async fn ask(request: &Request, task: &RunningTask, question: &Value) -> Result<
             "choices" => ask.choices(list(value)),
             "type" => ask.kind(&text(value)),
             "timeout_s" => ask.timeout(Duration::given(value)?),
+            "approvers" => ask.approvers(list(value).iter().map(text)),
             _ => ask.default(value),
         };
     }
     ask.await
+}
+
+async fn approve(request: &Request, task: &RunningTask, question: &Value) -> Result<bool, Error> {
+    let mut approve = task.approve(question);
+    for (name, value) in &request.options {
+        approve = match name.as_str() {
+            "name" => approve.name(text(value)),
+            "timeout_s" => approve.timeout(Duration::given(value)?),
+            "approvers" => approve.approvers(list(value).iter().map(text)),
+            name => panic!("an approval has no option {name}"),
+        };
+    }
+    approve.await
 }
 
 fn kept_task(id: &str) -> Task {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use crate::answers::Answered;
 use crate::errors::Error;
 use crate::options::Reply;
 use crate::questions::Ask;
@@ -42,6 +43,14 @@ impl Approve {
         }
     }
 
+    /// The only users who may answer, and groups as "group:NAME". The broker refuses all others.
+    pub fn approvers(self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        Self {
+            ask: self.ask.approvers(names),
+            ..self
+        }
+    }
+
     /// Without an answer in this time, the result is false, also in a sealed task.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self {
@@ -65,11 +74,19 @@ impl IntoFuture for Approve {
         }
         // A broker cannot sign the default answer of a sealed task, so the worker has the deadline.
         Box::pin(async move {
+            let name = ask.naming.name.clone();
             match task
                 .timeout("mq9:approval", timeout, |_| ask.into_future())
                 .await
             {
-                Err(Error::Expired(_)) => Ok(false),
+                Err(Error::Expired(_)) => {
+                    let record = Answered {
+                        is_default: true,
+                        ..Answered::default()
+                    };
+                    task.on_answered(name.as_deref(), record);
+                    Ok(false)
+                }
                 answer => answer,
             }
         })

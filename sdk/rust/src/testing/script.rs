@@ -21,10 +21,51 @@ pub(super) struct Script {
 }
 
 /// An answer with its delay after the question, or a signal with that after the start of the task.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct Timed {
     pub delay_ms: i64,
     pub value: Value,
+    /// Who gives the answer.
+    pub user: User,
+}
+
+/// Who gives an answer in a simulation: `User::new("ana").groups(["finance"])`. The approvers of the
+/// question must include the user, or one of the groups.
+#[derive(Clone, Debug, Default)]
+pub struct User {
+    pub(super) name: String,
+    pub(super) on_behalf_of: String,
+    groups: Vec<String>,
+}
+
+impl User {
+    /// The user with this name.
+    pub fn new(name: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            ..Self::default()
+        }
+    }
+
+    /// The groups to which the user belongs.
+    pub fn groups(mut self, groups: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.groups = groups.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// The person for whom the user claims to answer.
+    pub fn on_behalf_of(mut self, person: impl Into<String>) -> Self {
+        self.on_behalf_of = person.into();
+        self
+    }
+
+    /// Whether an entry of a list of approvers means this user.
+    pub(super) fn is_named_by(&self, approver: &str) -> bool {
+        match approver.strip_prefix("group:") {
+            Some(group) => self.groups.iter().any(|each| each == group),
+            None => approver == self.name,
+        }
+    }
 }
 
 /// When the worker crashes.

@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use super::Outcome;
 use super::script::{Crashes, Script, Timed, address_key};
+use crate::answers::ANSWERED_HEADER;
 use crate::cleanup::CLEANUP_OF;
 use crate::connection::InMemory;
 use crate::long_numbers;
@@ -65,7 +66,8 @@ pub(super) struct StandIn {
     outcome: Outcome,
     problem: Option<String>,
     start_ms: i64,
-    late_answers: HashMap<i64, (i64, Value)>, // with their times, by the calls of open questions
+    late_answers: HashMap<i64, (i64, Timed)>, // with their times, by the calls of open questions
+    last_answers: HashMap<String, Value>,     // by the names of their questions
     pub crash_point: Option<String>,
 }
 
@@ -191,7 +193,7 @@ impl StandIn {
             ("TASK.STREAM", Some(_)) => json!({"ended": true}),
             ("TASK.GET", None) if fields.get("max_wait_ms").is_some() => return Response::Silence,
             ("TASK.GET", None) => {
-                json!({"snapshot": self.task().snapshot, "steps": self.task().rows.len()})
+                json!({"snapshot": self.task().snapshot, "steps": self.task().rows.len(), "answers": []})
             }
             ("TASK.STEPS", None) => {
                 json!({"steps": self.tasks[usize::from(name != TASK_NAMES[0])].rows, "now_ms": self.now_ms(), "journal": FORMAT})
@@ -265,10 +267,20 @@ impl StandIn {
         let newer = (1..)
             .zip(&self.script.signals)
             .filter(move |(number, _)| *number > after);
-        newer.map(|(number, (name, Timed { delay_ms, value }))| {
-            let time_ms = (*delay_ms > 0).then(|| self.start_ms.saturating_add(*delay_ms));
-            json!({"number": number, "name": name, "value": value, "time_ms": time_ms})
-        })
+        newer.map(
+            |(
+                number,
+                (
+                    name,
+                    Timed {
+                        delay_ms, value, ..
+                    },
+                ),
+            )| {
+                let time_ms = (*delay_ms > 0).then(|| self.start_ms.saturating_add(*delay_ms));
+                json!({"number": number, "name": name, "value": value, "time_ms": time_ms})
+            },
+        )
     }
 
     fn signals(&self, after: i64) -> Response {
@@ -399,7 +411,7 @@ impl StandIn {
     }
 
     fn ask(&mut self, fields: &Value) -> Response {
-        let (question, rules) = (&fields["event"], Rules(fields["ask"].clone()));
+        let (question, rules) = (&fields["event"], &fields["ask"]);
         let wording = question
             .as_str()
             .map_or_else(|| question.to_string(), Into::into);
@@ -420,21 +432,24 @@ impl StandIn {
             .next(name)
             .or_else(|| self.script.answers.next(&wording))
         {
-            Some(Some(Timed { delay_ms, value }))
-                if rules.permit(&Decoded::Json(value.clone())) =>
-            {
-                self.answer_at(self.now_ms().saturating_add(delay_ms), value, name, fields)
+            Some(Some(answer)) => {
+                let previous = self.last_answers.insert(name.into(), answer.value.clone());
+                if let Some(reason) = problem_of_answer(rules, &answer, previous) {
+                    return self.on_problem(format!(
+                        "the question {name:?} does not permit the answer {}: {reason}",
+                        answer.value
+                    ));
+                }
+                let due_ms = self.now_ms().saturating_add(answer.delay_ms);
+                self.answer_at(due_ms, answer, name, fields)
             }
-            Some(Some(Timed { value: answer, .. })) => self.on_problem(format!(
-                "the question {name:?} does not permit the answer {answer}"
-            )),
-            Some(None) => self.wait_in_vain(name, &rules.0, &fields["wait"]),
+            Some(None) => self.wait_in_vain(name, rules, &fields["wait"]),
             None => self.on_problem(format!("it has no `answer` for {name:?}")),
         }
     }
 
     /// Gives the answer, unless the deadline of its question or another wait ends before it.
-    fn answer_at(&mut self, due_ms: i64, answer: Value, name: &str, fields: &Value) -> Response {
+    fn answer_at(&mut self, due_ms: i64, answer: Timed, name: &str, fields: &Value) -> Response {
         let (now_ms, rules, wait) = (self.now_ms(), &fields["ask"], &fields["wait"]);
         let deadline_ms = rules["timeout_ms"]
             .as_i64()
@@ -449,7 +464,8 @@ impl StandIn {
             return self.wait_in_vain(name, rules, wait);
         }
         self.jump_to(due_ms);
-        self.continue_with_answer(&answer, false)
+        let record = json!({"user": answer.user.name, "on_behalf_of": answer.user.on_behalf_of});
+        self.continue_with_answer(&answer.value, record)
     }
 
     /// The question ends at its deadline, unless a wait beside it ends earlier.
@@ -468,13 +484,18 @@ impl StandIn {
         };
         self.jump_to(deadline_ms);
         match rules.get("default") {
-            Some(default) => self.continue_with_answer(default, true),
+            Some(default) => self.continue_with_answer(default, json!({"default": true})),
             None => self.end("failed", "nobody has answered the question in time"),
         }
     }
 
-    fn continue_with_answer(&mut self, answer: &Value, is_default: bool) -> Response {
-        let mut headers = Headers::from([(TYPE.into(), JSON.into())]);
+    fn continue_with_answer(&mut self, answer: &Value, mut record: Value) -> Response {
+        record["time_ms"] = self.now_ms().into();
+        let is_default = record["default"] == true;
+        let mut headers = Headers::from([
+            (TYPE.into(), JSON.into()),
+            (ANSWERED_HEADER.into(), record.to_string()),
+        ]);
         headers.extend(is_default.then(|| ("mq9-default".into(), "true".into())));
         self.task().next_message = (long_numbers::json_text(answer).into(), headers);
         Response::End
@@ -545,4 +566,18 @@ fn recipient_of(item: &Value) -> String {
     } else {
         &item["to"]
     })
+}
+
+/// Why the broker would refuse an answer, or the function would again.
+fn problem_of_answer(rules: &Value, answer: &Timed, previous: Option<Value>) -> Option<String> {
+    if !Rules(rules.clone()).permit(&Decoded::Json(answer.value.clone())) {
+        return Some("it has another type, or is none of the choices".into());
+    }
+    let is_restricted = !answer.user.name.is_empty() && rules.get("approvers").is_some();
+    let admits = |name: String| answer.user.is_named_by(&name);
+    if is_restricted && !list(&rules["approvers"]).iter().map(text).any(admits) {
+        return Some(format!("{} is none of the approvers", answer.user.name));
+    }
+    let is_repeated = previous.as_ref() == Some(&answer.value);
+    rules.get("refusal").filter(|_| is_repeated).map(text)
 }

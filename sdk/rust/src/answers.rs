@@ -1,0 +1,110 @@
+//! Who has answered a question, and who may. docs/design/approvals.md has the reasons.
+
+use std::time::{Duration, SystemTime};
+
+use serde_json::{Value, json};
+
+use crate::errors::Error;
+use crate::logs::caution;
+use crate::run::Run;
+use crate::running_task::RunningTask;
+use crate::snapshots::Asked;
+use crate::task::Task;
+use crate::times::optional_time_ms;
+use crate::wire::text;
+
+pub(crate) const ANSWERED_HEADER: &str = "mq9-answered";
+pub(crate) const ON_BEHALF_OF_HEADER: &str = "mq9-on-behalf-of";
+pub(crate) const ANSWERED: &str = "answered"; // in the value of a row, and in the marks of a snapshot
+const UPGRADE_DELAY: Duration = Duration::from_secs(30); // An upgraded cluster gets its questions within this time.
+
+/// What the broker has recorded about an answer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Answered {
+    /// The authenticated user, or "".
+    pub user: String,
+    /// When the broker has accepted it. `None` if an older broker or worker has left no record.
+    pub time: Option<SystemTime>,
+    /// The person for whom the user claims to have answered, or "".
+    pub on_behalf_of: String,
+    /// Whether the deadline of the question has given the answer.
+    pub is_default: bool,
+}
+
+impl Answered {
+    pub(crate) fn from_record(fields: &Value) -> Self {
+        Self {
+            user: text(&fields["user"]),
+            time: optional_time_ms(&fields["time_ms"]),
+            on_behalf_of: text(&fields["on_behalf_of"]),
+            is_default: fields["default"] == true,
+        }
+    }
+
+    /// The record in the value of an answer's row.
+    pub(crate) fn in_value(value: &Value) -> Self {
+        let mut record = Self::from_record(&value[ANSWERED]);
+        record.is_default |= value["default"] == true;
+        record
+    }
+}
+
+impl RunningTask {
+    /// The record of the latest answer that `ask`, `ask_for` or `approve` has returned in this run.
+    /// Each replay gets the same record, and [`save`](Self::save) clears it.
+    pub fn last_answer(&self) -> Option<Answered> {
+        self.last_answer_to("")
+    }
+
+    /// Like [`last_answer`](Self::last_answer), for the question with this name.
+    pub fn last_answer_to(&self, name: &str) -> Option<Answered> {
+        self.scope().run.state().last_answers.get(name).cloned()
+    }
+
+    pub(crate) fn on_answered(&self, name: Option<&str>, record: Answered) {
+        let run = self.scope().run;
+        let entries = ["", name.unwrap_or_default()].map(|name| (name.into(), record.clone()));
+        run.state().last_answers.extend(entries);
+    }
+}
+
+/// The fields of a TASK.GET whose reply has `answers` only if all brokers keep records of answers.
+fn probe() -> Value {
+    json!({"limit": 0, "answers": true})
+}
+
+impl Run {
+    /// Returns whether the worker must give the task back instead of asking. An older broker would
+    /// ignore the approvers, and let anybody answer.
+    pub async fn release_unless_enforced(&self, asked: Option<&Asked>) -> Result<bool, Error> {
+        if asked.is_none_or(|asked| asked.rules.get("approvers").is_none()) {
+            return Ok(false);
+        }
+        let link = &self.link;
+        let reply = link.read("TASK.GET", &link.task, probe(), Duration::ZERO);
+        if reply.await?.get("answers").is_some() {
+            return Ok(false);
+        }
+        let reason = "questions with approvers need the newest release on all brokers";
+        caution(&format!("message {} waits: {reason}", link.current.msg_id));
+        self.state().release = Some(Error::retry_later(UPGRADE_DELAY, reason));
+        Ok(true)
+    }
+}
+
+impl Task {
+    /// An error if the broker would lose the name of the person for whom this program answers.
+    pub(crate) async fn check_claim(&self, person: &str) -> Result<(), Error> {
+        if person.contains(char::is_control) {
+            return Err(Error::invalid_request(
+                "`on_behalf_of` cannot contain control characters",
+            ));
+        }
+        let reply = self.get(&self.client, Duration::ZERO, &probe()).await?;
+        match reply.get("answers") {
+            Some(_) => Ok(()),
+            None => Err(Error::needs_newest_release("answers on behalf of a person")),
+        }
+    }
+}
