@@ -76,7 +76,14 @@ from mq9.client.replay.matching import Mismatch
 from mq9.client.replay.reports import TYPE, UNAWAITED_REASON
 from mq9.client.replay.stored_errors import NotStored, chain_of
 from mq9.client.requests.commands import CommandClient
-from mq9.client.runs.run import Run, branch_of, branch_scope, current_branch, current_step
+from mq9.client.runs.run import (
+    Run,
+    branch_of,
+    branch_scope,
+    current_branch,
+    current_step,
+    observed_call,
+)
 from mq9.client.runs.run_output import RunOutput
 from mq9.client.runs.sends import Send, new_send, send_items, unsent
 from mq9.client.runs.snapshots import CONTINUED, Asked, Snapshot, has_other_keys, load_snapshot
@@ -324,8 +331,8 @@ class RunningTask:
     @property
     def step_key(self) -> str:
         """The idempotency key of the running step, which is equal in each try and each run."""
-        scope = current_step.get()
-        if scope is None or scope.link is not self.link:
+        scope = current_step.get() or observed_call.get()
+        if scope is None or scope.link is not self.link or not scope.key:
             with self.link.own_call():
                 raise error(
                     "INVALID_REQUEST",

@@ -29,6 +29,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any, Final, NamedTuple, NoReturn, Protocol, Self
 
@@ -126,6 +127,19 @@ class StepScope(NamedTuple):
 
 
 current_step: ContextVar[StepScope | None] = ContextVar("current_step", default=None)
+
+
+@dataclass(slots=True)
+class ObservedCall:
+    """A framework's call that runs outside a step. An adapter stores its result afterwards."""
+
+    link: TaskLink
+    key: str = ""  # The idempotency key of a tool call.
+    is_model_request: bool = False
+    has_own_calls: bool = False  # Its code has made a durable call, which a replay must reach.
+
+
+observed_call: ContextVar[ObservedCall | None] = ContextVar("observed_call", default=None)
 
 
 class Branch(NamedTuple):
@@ -310,6 +324,7 @@ class Run:
 
     def begin_wait(self, call: str) -> None:
         """Raise an error if the function cannot wait here."""
+        _note_own_call()
         if not self.link.current.task:
             raise TaskFailed(f"`{call}` needs a task, but the message was not sent with `submit`")
         if self.step is not None:
@@ -443,6 +458,7 @@ class Run:
         If the work of a call with `is_repeatable` is cancelled or raises, the next equal call takes
         its place.
         """
+        _note_own_call()
         if is_repeatable:
             call = self.withdrawn.pop((call.kind, call.name, call.input), call)
         if not self.replay.matcher.has_read_snapshot:
@@ -701,6 +717,11 @@ class Run:
             has_slept = await self.waits.wait(wait, partial(_has_slept, remaining_s))
             if has_slept:
                 return
+
+
+def _note_own_call() -> None:
+    if (observed := observed_call.get()) is not None:
+        observed.has_own_calls = True
 
 
 async def _has_slept(seconds: float) -> bool:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from itertools import groupby
@@ -155,6 +156,19 @@ class Hold:
 
 
 _sources: ContextVar[tuple[Source, ...]] = ContextVar("sources", default=())
+
+
+@contextmanager
+def outside_sources() -> Iterator[None]:
+    """Keep the parts of the block from the sources around it."""
+    outer = _sources.get()
+    _sources.set(())
+    try:
+        yield
+    finally:
+        _sources.set(outer)
+
+
 _hold: ContextVar[Hold | None] = ContextVar("hold", default=None)
 
 

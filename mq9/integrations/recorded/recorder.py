@@ -19,7 +19,14 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from mq9 import RunningTask, Usage
-from mq9.adapters import KeyedSteps, PlannedStep, SupervisedSteps, chain_of, open_step
+from mq9.adapters import (
+    KeyedSteps,
+    PlannedStep,
+    SupervisedSteps,
+    chain_of,
+    observed_call,
+    open_step,
+)
 from mq9.integrations.durable.agent_run import REFUSAL, ToolCall, meter_of
 from mq9.integrations.durable.budget import Budget
 from mq9.integrations.durable.failures import REFUSED_STATUSES, Failures, retry_after_s
@@ -131,8 +138,11 @@ class Recorder:
     def can_record_for(task: RunningTask) -> bool:
         """Whether the caller has a task, and is in no step except that of a recorded tool.
 
+        An adapter records the model calls of a graph without a step around their requests.
         Any thread can call this.
         """
+        if (observed := observed_call.get()) is not None and observed.is_model_request:
+            return False
         step, tool = open_step(task), _running_tool.get()
         return bool(task.id) and (step is None or (tool is not None and tool.step is step))
 
