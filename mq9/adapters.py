@@ -29,7 +29,7 @@ from mq9.client.inspection.call_sites import CallSite
 from mq9.client.inspection.stacks import passive_packages
 from mq9.client.replay.classes import class_name, is_of_program, loaded_class
 from mq9.client.replay.stored_errors import chain_of
-from mq9.client.runs.run import WaitInsideStep
+from mq9.client.runs.run import ObservedCall, WaitInsideStep, observed_call
 from mq9.client.runs.run_output import Hold
 from mq9.client.runs.session_link import SessionLink, StoredConversation
 from mq9.client.runs.task_link import running_task, running_tasks
@@ -51,6 +51,7 @@ __all__ = [
     "CallSite",
     "Hold",
     "KeyedSteps",
+    "ObservedCall",
     "PlannedStep",
     "SessionLink",
     "StoredConversation",
@@ -70,6 +71,7 @@ __all__ = [
     "is_refusal",
     "loaded_class",
     "notify_running_tasks",
+    "observed_call",
     "open_step",
     "parsed",
     "passive_packages",
