@@ -52,6 +52,19 @@ def programs(page: str, kinds: Collection[str] = ()) -> list[Example]:
     return found
 
 
+def make_node_project(folder: Path) -> Path:
+    """Make a folder a project with the packages and the compiler options that the manual names."""
+    client, modules = source("js"), folder / "node_modules"
+    modules.mkdir(parents=True)
+    (modules / "mq9").symlink_to(client)
+    for name in ("zod", "@types", ".bin"):
+        (modules / name).symlink_to(client / "node_modules" / name)
+    [options] = programs("docs/start/without-python.md", kinds=["json"])
+    (folder / "tsconfig.json").write_text(options.text)
+    (folder / "package.json").write_text('{"type": "module"}')
+    return folder
+
+
 def command_for(example: Example, folder: Path, tmp_path: Path) -> list[str]:
     """The command of a program that must get signals."""
     command = [*INTERPRETERS[example.kind], example.text]

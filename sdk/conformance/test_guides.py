@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from scripts.docs_site import DOCS, TAB
-from sdk.conformance.document_programs import programs, source
+from sdk.conformance.document_programs import make_node_project, programs, source
 from tests.conftest import MakeServer
 from tests.docs.code_blocks import BLOCK, Example, check_output
 
@@ -54,16 +54,7 @@ def run(project: Path, *command: str | Path, **variables: str) -> str:
 
 @pytest.fixture
 def node_project(tmp_path: Path) -> Path:
-    """A project with the packages and the compiler options that the manual names."""
-    client, modules = source("js"), tmp_path / "project" / "node_modules"
-    modules.mkdir(parents=True)
-    (modules / "mq9").symlink_to(client)
-    for name in ("zod", "@types", ".bin"):
-        (modules / name).symlink_to(client / "node_modules" / name)
-    [options] = programs(f"docs/{SETUP}", kinds=["json"])
-    (modules.parent / "tsconfig.json").write_text(options.text)
-    (modules.parent / "package.json").write_text('{"type": "module"}')
-    return modules.parent
+    return make_node_project(tmp_path / "project")
 
 
 @pytest.fixture

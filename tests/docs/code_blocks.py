@@ -59,12 +59,12 @@ class Example:
     output: str | None = None
 
 
-def examples(page: Path) -> list[Example]:
+def examples(page: Path, kinds: tuple[str, ...] = ("sh", "python")) -> list[Example]:
     """The blocks to run, each with its expected output, if the page contains it."""
     blocks: list[Example] = []
     text = page.read_text()
     for match in BLOCK.finditer(text):
-        if match["kind"] in ("sh", "python"):
+        if match["kind"] in kinds:
             blocks.append(
                 Example(match["kind"], match["text"], text[: match.start()].count("\n") + 1)
             )

@@ -1,7 +1,7 @@
 """Follows the tutorial as its reader does. Only the ports differ, and the brokers load no search model.
 
-A Python block is a file, which its first line names. A shell block that begins with `# Terminal N` replaces the program in this
-terminal, and is ready when it has printed the documented line. The first block prepares each terminal.
+A Python or TypeScript block is a file, which its first line names. A shell block that begins with `# Terminal N` replaces the
+program in this terminal, and is ready when it has printed the documented line. The first block prepares each terminal.
 """
 
 from __future__ import annotations
@@ -12,12 +12,15 @@ import re
 import signal
 import socket
 import sys
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
 
+from scripts.docs_site import TAB
+from sdk.conformance.document_programs import make_node_project
 from tests.docs.code_blocks import INTERPRETERS, ROOT, Example, check_output, examples
 from tests.support.ports import FIRST, free_ports
 from tests.support.process import Process
@@ -73,16 +76,18 @@ def send_form(port: int) -> str:
         return web.getresponse().read().decode()
 
 
-@pytest.mark.real_cluster
-@pytest.mark.timeout(400)
-def test_tutorial(tmp_path: Path) -> None:
+def page_in(language: str) -> str:
+    """The tutorial without the tabs of the other language."""
+    text = (ROOT / "docs/start/tutorial.md").read_text()
+    return TAB.sub(lambda tab: tab["text"] if tab["language"] == language else "", text)
+
+
+@contextmanager
+def followed(page: str, tmp_path: Path) -> Iterator[tuple[dict[str, Process], int]]:
+    """Do all steps of a page. Yields the terminals, which still run, and the port of the web application."""
     port, (monitor, web) = first_of_three_ports(), free_ports(2)
     ports = {"4222": port, "4223": port + 1, "8222": monitor, "8000": web}
-    text = re.sub(
-        "|".join(ports),
-        lambda found: str(ports[found[0]]),
-        (ROOT / "docs/start/tutorial.md").read_text(),
-    )
+    text = re.sub("|".join(ports), lambda found: str(ports[found[0]]), page)
     (tmp_path / "page.md").write_text(
         text.replace("mq9 cluster up", f"mq9 cluster up --port {port}")
     )
@@ -97,12 +102,12 @@ def test_tutorial(tmp_path: Path) -> None:
         "PORT": str(web),
         "PIP_NO_INDEX": "1",
     }
-    prepare, *steps = examples(tmp_path / "page.md")
+    prepare, *steps = examples(tmp_path / "page.md", kinds=("sh", "python", "ts"))
     terminals: dict[str, Process] = {}
     with ExitStack() as stack:
         for step in steps:
-            title = step.text.splitlines()[0].removeprefix("# ")
-            if step.kind == "python":
+            title = step.text.splitlines()[0].removeprefix("# ").removeprefix("// ")
+            if step.kind != "sh":
                 (tmp_path / "desk" / title).write_text(step.text)
                 continue
             if title in terminals:
@@ -121,7 +126,24 @@ def test_tutorial(tmp_path: Path) -> None:
             assert process.wait(TIMEOUT_S) == 0, f"line {step.line}: {process.log}"
             if step.output is not None:
                 check_output(step, (tmp_path / "printed").read_text())
-        assert "We have read all 5 bytes." in send_form(web)
-        assert "broker1 ended with -9" in terminals["Terminal 1"].log
+        yield terminals, web
         for title in sorted(terminals, reverse=True):
             press_ctrl_c(terminals[title])
+
+
+@pytest.mark.real_cluster
+@pytest.mark.timeout(400)
+def test_tutorial(tmp_path: Path) -> None:
+    with followed(page_in("Python"), tmp_path) as (terminals, web):
+        assert "We have read all 5 bytes." in send_form(web)
+        assert "broker1 ended with -9" in terminals["Terminal 1"].log
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_tutorial_in_typescript(tmp_path: Path) -> None:
+    """The later sections have no TypeScript."""
+    make_node_project(tmp_path / "desk")
+    page, _ = page_in("TypeScript").split("\n## 6. ")
+    with followed(page.replace("python send.py", "node dist/send.js"), tmp_path) as (terminals, _):
+        assert "the billing system is down" in terminals["Terminal 3"].log
