@@ -16,12 +16,15 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 PROGRAM = """
 import { connect, TaskFailed } from "mq9";
+import { recorded, tool } from "mq9/recorded";
 import { Required } from "./library.cjs";
 
 async function main() {
   await using client = await connect();
   const box = await client.mailboxCreate();
-  client.work<string, number>(box, (text, task) => task.step("count", () => text.length));
+  const count = tool("count", (text: string) => text.length);
+  recorded(fetch, { budget: { tokens: 1000 } });
+  client.work<string, number>(box, (text) => count(text));
   const task = await client.submit(box, "hello");
   console.log(await task.result<number>(), Object.is(Required, TaskFailed));
   // The code for nkeys is loaded at its first use.
@@ -62,6 +65,12 @@ def test_js_types_need_no_skip_lib_check(project: Path) -> None:
     strict = ("--strict", "--exactOptionalPropertyTypes", "--noEmit", "--target", "es2022")
     for options in ("--module nodenext --lib es2022 --types node", "--module preserve"):
         run(project, "node_modules/.bin/tsc", *strict, *options.split(), "main.mts")
+
+
+@pytest.mark.parametrize("program", ["recorded", "ai-sdk-approvals", "ai-sdk-subagents"])
+def test_js_frameworks_in_a_simulation(program: str) -> None:
+    """The entry points `mq9/recorded` and `mq9/ai-sdk`. Each program needs a process of its own."""
+    run(source("js"), "node", f"conformance/{program}.js")
 
 
 def test_js_bundles_run_alone(project: Path, shared_server: ServerProcess, tmp_path: Path) -> None:

@@ -10,6 +10,15 @@ const Order = z.object({
   items: z.array(z.string()),
 });
 
+const Cart = z.object({
+  dryRun: z.boolean().default(false),
+  tags: z.array(z.string()),
+  payment: z.discriminatedUnion("kind", [
+    z.object({ kind: z.literal("card"), digits: z.string() }),
+    z.object({ kind: z.literal("wallet"), owner: z.string() }),
+  ]),
+});
+
 function serve(client, name, schema) {
   async function echo(input, task) {
     const step = await task.step("step", () => input);
@@ -35,3 +44,4 @@ function serve(client, name, schema) {
 const client = await connect();
 serve(client, "any", undefined);
 serve(client, "order", Order);
+serve(client, "cart", Cart);

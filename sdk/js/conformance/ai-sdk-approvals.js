@@ -1,15 +1,15 @@
-/** What happens to an approval of the AI SDK after a retry or a release, in a simulation. habits.js runs them. */
+/** What happens to an approval of the AI SDK after a retry or a release, in a simulation. */
 
 import assert from "node:assert/strict";
 import { generateText, ToolLoopAgent, tool } from "ai";
-import { AnswerFrom, currentTask, RetryLater, simulate } from "mq9";
+import { AnswerBy, currentTask, RetryLater, simulate } from "mq9";
 import { agentWorker, runAgent } from "mq9/ai-sdk";
 import { z } from "zod";
 import { scriptedModel } from "./scripted-model.js";
 
 const inputSchema = z.object({ order: z.number() });
 const ORDER = { order: 7 };
-const answering = (answer) => ({ answers: { [{}]: answer } }); // the text of each object
+const answering = (answer) => ({ answers: { refund: answer, locate: answer } });
 
 /** The first run has the old settings, and all later ones the new settings. */
 function released(model, before, after, options) {
@@ -53,7 +53,7 @@ assert.deepEqual(refunds.splice(0), [7]);
 const sent = [];
 const writer = scriptedModel();
 async function draftAndSend() {
-  const { text } = await generateText({ model: writer, prompt: "Draft a mail" });
+  const { text } = await generateText({ model: writer, prompt: `Draft at ${Math.random()}` });
   if (!(await currentTask().approve(text, { name: "draft" }))) return "refused";
   return currentTask().step("send", () => {
     if (sent.push(text) === 1) throw new RetryLater(1000, "the mail server is down");
@@ -73,8 +73,8 @@ assert.deepEqual([sent, writer.calls.length], [[questions[0], questions[0]], 1])
 const support = new ToolLoopAgent({ model, ...old });
 for (const approvers of [["ana"], { refund: ["ana"] }]) {
   const work = agentWorker(support, { approvers });
-  await assert.rejects(simulate(work, "go", answering(new AnswerFrom("eve"))), /no approver/);
-  await simulate(work, "go", answering(new AnswerFrom("ana")));
+  await assert.rejects(simulate(work, "go", answering(new AnswerBy("eve"))), /no approver/);
+  await simulate(work, "go", answering(new AnswerBy("ana")));
   assert.deepEqual(refunds.splice(0), [7]);
 }
 assert.throws(() => agentWorker(support, { approvers: { refnud: ["ana"] } }), /no tool/);

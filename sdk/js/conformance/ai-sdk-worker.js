@@ -24,6 +24,22 @@ const provider = createOpenAICompatible({
   baseURL: order.models,
   includeUsage: true,
 });
+const search = tool({ inputSchema, execute: ({ text }) => effect("search", text) });
+const note = tool({
+  inputSchema,
+  execute({ text }, { context: { notes } }) {
+    notes.push(text);
+    return notes.join();
+  },
+});
+const delegate = tool({
+  inputSchema,
+  async execute({ text }) {
+    const subagent = new ToolLoopAgent({ model: provider("small"), tools: { search } });
+    const plan = { turns: [[["search", text]]], is_endless: false, time: Date.now() };
+    return (await subagent.generate({ prompt: `PLAN ${JSON.stringify(plan)}` })).text;
+  },
+});
 const agent = new ToolLoopAgent({
   id: "tester",
   model: provider(order.model ?? "small"),
@@ -33,7 +49,9 @@ const agent = new ToolLoopAgent({
   tools: order.has_no_tools
     ? {}
     : {
-        search: tool({ inputSchema, execute: ({ text }) => effect("search", text) }),
+        search,
+        ...(order.keeps_context && { note }),
+        delegate,
         send: tool({ inputSchema, execute: ({ text }) => effect("send", text) }),
         confirm: tool({
           inputSchema,
@@ -46,6 +64,7 @@ const agent = new ToolLoopAgent({
           sealFor: order.seal_for,
         }),
       },
+  toolsContext: order.keeps_context && { note: { notes: [] } },
   toolApproval: order.is_changed ? {} : { send: "user-approval" },
 });
 
@@ -60,6 +79,7 @@ const work = agentWorker(agent, {
   budget: { modelCalls: order.model_calls },
   toolsWithSteps: order.tools_with_steps,
   toolsOfCaller: order.tools_of_caller,
+  keepContext: order.keeps_context,
   ifBusy: order.if_busy,
   stream: order.stream,
   tracer: order.has_spans ? spans : undefined,

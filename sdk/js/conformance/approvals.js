@@ -1,13 +1,13 @@
 /** Approvers, the records of answers, and refused answers, in a simulation. habits.js runs them. */
 
 import assert from "node:assert/strict";
-import { AnswerFrom, InOrder, simulate } from "mq9";
+import { AnswerBy, InOrder, simulate } from "mq9";
 import { z } from "zod";
 import { validatedAnswer } from "../dist/esm/answers.js";
 
 const DAY_MS = 86_400_000;
 const approvers = ["ana", "group:finance"];
-const fromBob = new AnswerFrom("bob", true, { groups: ["finance"], onBehalfOf: "Zoë" });
+const fromBob = new AnswerBy("bob", true, { groups: ["finance"], onBehalfOf: "Zoë" });
 
 // Each replay has the same record, from the snapshot or from a row.
 for (const name of [undefined, "pay"]) {
@@ -29,7 +29,7 @@ for (const name of [undefined, "pay"]) {
 }
 
 const approve = (options) => (_, task) => task.approve("Pay?", options);
-const fromEve = { answers: { "Pay?": new AnswerFrom("eve") } };
+const fromEve = { answers: { "Pay?": new AnswerBy("eve") } };
 await assert.rejects(simulate(approve({ approvers }), "go", fromEve), /eve is no approver/);
 for (const wrong of [[], "ana", [""], null])
   assert.match((await simulate(approve({ approvers: wrong }), "go")).reason, /`approvers` must/);

@@ -41,7 +41,7 @@ export function recordIn(headers: Record<string, string>): Fields | undefined {
   }
 }
 
-/** The records of the answers that the function has received in one run. @internal */
+/** The records of the answers that the function has received in one run. */
 export class ReceivedAnswers {
   #latest?: Answered;
   readonly #byName = new Map<string, Answered>();

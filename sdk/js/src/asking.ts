@@ -36,12 +36,15 @@ interface Asking {
   trace?: WaitTrace;
 }
 
-/** See `RunningTask.ask`. With `isExact`, a name gets no answer that was given to other words. */
+/**
+ * See `RunningTask.ask`. With `isExact`, a name gets no answer that was given to other words. With
+ * `isKeyed`, name and words find the answer, wherever a framework asks.
+ */
 export async function ask(
   run: Run,
   given: unknown,
   options: AskOptions,
-  { isExact = false } = {},
+  { isExact = false, isKeyed = false } = {},
 ): Promise<unknown> {
   if (!run.link.current.task)
     throw new TaskFailed("nobody can answer, because the message was not sent with `submit`");
@@ -54,6 +57,7 @@ export async function ask(
   const trace = WaitTrace.begin(run, "answer", options.name);
   let described = callFields(run, question, options.name);
   described.exact ||= isExact;
+  if (isKeyed) Object.assign(described, { keyed: true, placed: false });
   for (;;) {
     const { call, value } = await run.perform(described, {
       signal,

@@ -5,7 +5,7 @@
  */
 
 import type { FormScope } from "./forms/scopes.js";
-import type { Run, StepKeys, StepScope } from "./run.js";
+import type { Run, StepKeys, StepScope, ToolScope } from "./run.js";
 import type { RunningTask } from "./running-task.js";
 import type { TaskLink } from "./task-link.js";
 
@@ -16,6 +16,8 @@ export interface Scope {
   step?: StepScope;
   /** The keys of the innermost step. */
   keys?: StepKeys;
+  /** Present if the innermost step is a tool of a framework, whose own calls are recorded too. */
+  tool?: ToolScope;
   /** The scope of the innermost explicit form. */
   form?: FormScope;
   /** The run, if it only collects a clean-up. The task has another one afterwards. */
@@ -56,6 +58,7 @@ const { process } = globalThis as {
 };
 const hooks = process?.getBuiltinModule?.("node:async_hooks");
 const context = newContext<Scope>();
+let hasRunFunction = false;
 
 export function newContext<Store>(): Context<Store> {
   return hooks ? new hooks.AsyncLocalStorage<Store>() : new SynchronousContext<Store>();
@@ -71,7 +74,13 @@ export function presentContexts(): Within {
 
 /** Call the function of a worker or of a step. */
 export function runFunction<T>(scope: Scope, call: () => T): T {
+  hasRunFunction = true;
   return context.run(scope, call);
+}
+
+/** Whether this process has run the function of a worker. Then code without a scope may have lost it. */
+export function isWorkerProcess(): boolean {
+  return hasRunFunction;
 }
 
 /** Call something that continues after the end of the function. */

@@ -85,7 +85,7 @@ export class Dispatcher {
       cause,
       reactsTo: this.#reactions.get(origin)?.concat(reactsTo) ?? reactsTo,
       joins,
-      lateMs: branches.measureLateMs(origin),
+      lateMs: fields.isNested ? 0 : branches.measureLateMs(origin),
       ...fields,
     });
     // A branch can fork again after its outcome. Only arguments would show that.
@@ -99,8 +99,8 @@ export class Dispatcher {
       this.#pending.set(call, pending);
       operation.signal?.addEventListener("abort", pending.onAbort);
       this.#tell(() => {
-        this.order.onCall(call, origin);
-        replay.call(call, { mayJoinSequence: true });
+        if (!call.isNested) this.order.onCall(call, origin);
+        replay.call(call, { mayJoinSequence: !call.isNested });
         if (replay.mayPauseFor(call) && this.owner.showsSites) call.site = callingLine();
         operation.onCalled?.(call);
       });
@@ -254,6 +254,8 @@ export class Dispatcher {
   async #deliver(call: Call): Promise<void> {
     const { operation, origin, promise, resolve, reject } = this.#take(call) as Pending;
     const [outcome] = await Promise.allSettled([operation.outcome(call)]);
+    if (call.isNested)
+      return outcome.status === "fulfilled" ? resolve(outcome.value) : reject(outcome.reason);
     const next = this.branches.onOutcome(promise, recordOf(call).began.id, origin, call.inSequence);
     if (call.reactsTo.length && (call.isValue || ["sleep", "subtask"].includes(call.kind)))
       this.#reactions.set(next, [call]);

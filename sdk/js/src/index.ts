@@ -61,7 +61,7 @@ export type { Routing, RoutingCandidate } from "./routing.js";
 export type { RunningTask } from "./running-task.js";
 export type { Schedule, ScheduleOptions } from "./schedules.js";
 export { InvalidValue, type Schema, type SchemaIssue, typed, type WithSchema } from "./schemas.js";
-export { After, AnswerFrom, InOrder, type Script } from "./script.js";
+export { After, AnswerBy, InOrder, type Script } from "./script.js";
 export { type Outcome, simulate } from "./simulation.js";
 export type { RunningStep, StepFunction, StepOptions, StepResult } from "./steps.js";
 export type { SubtaskOptions } from "./subtasks.js";

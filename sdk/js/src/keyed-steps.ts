@@ -4,14 +4,16 @@
  * A framework skips and repeats calls, so its steps use the option `key` of `RunningTask.step`.
  */
 
+import { runFunction, scopeOf } from "./context.js";
 import { resultIn } from "./history.js";
 import { Mismatch } from "./replay/calls.js";
 import { newRow, type Recorded, type Row } from "./replay/journal.js";
-import type { Run } from "./run.js";
+import type { Run, ToolScope } from "./run.js";
 import type { RunningTask } from "./running-task.js";
 import { StepStore } from "./step-store.js";
-import type { StepFunction } from "./steps.js";
+import type { KeyedOptions, StepFunction } from "./steps.js";
 import { type Usage, usageIn } from "./usage.js";
+import { Suspended } from "./waits.js";
 import type { Fields } from "./wire.js";
 
 const HISTORY = 1; // `ref` of a checkpoint with a whole conversation
@@ -42,9 +44,53 @@ export class KeyedSteps {
     return Boolean(this.#run.step);
   }
 
+  /** The tool of a framework in whose step the caller runs, with no step of the program between. */
+  get tool(): ToolScope | undefined {
+    return this.#run.step?.state === "running" ? scopeOf(this.#run.link)?.tool : undefined;
+  }
+
+  /** Whether `step` stores a row for the caller. */
+  get canStore(): boolean {
+    return Boolean(this.task.id) && (!this.isInStep || Boolean(this.tool));
+  }
+
   /** The stored JSON for this key, or else the result of the function. */
-  step(name: string, key: string, work: StepFunction<unknown>): Promise<unknown> {
-    return this.task.keyedStep(name, key, work);
+  step(
+    name: string,
+    key: string,
+    work: StepFunction<unknown>,
+    options: KeyedOptions = {},
+  ): Promise<unknown> {
+    if (!this.tool) return this.task.keyedStep(name, key, work, options);
+    return this.#run.forFunction(this.#stepInTool(name, key, work, options));
+  }
+
+  async #stepInTool(
+    name: string,
+    key: string,
+    work: StepFunction<unknown>,
+    options: KeyedOptions,
+  ): Promise<unknown> {
+    const { task } = this;
+    const { link } = this.#run;
+    const outerTool = this.tool as ToolScope;
+    const hasRecord = this.hasStep(name, key);
+    let started: Promise<unknown> | undefined;
+    const start: StepFunction<unknown> = (step) => {
+      started = (async () => work(step))();
+      return started;
+    };
+    try {
+      return await runFunction({ task, link, form: this.#run.form }, () =>
+        task.keyedStep(name, key, start, { ...options, outerTool }),
+      );
+    } catch (failure) {
+      if (!(failure instanceof Suspended)) throw failure;
+      // Another branch has ended the run. The tool may finish like any step, unless it would repeat work.
+      if (!hasRecord && !this.#run.mismatch) return started ?? task.keyedStep(name, key, work);
+      outerTool.abandon();
+      throw failure;
+    }
   }
 
   /** Whether an earlier run has stored a result or a final failure, and this run has not used it. */
@@ -54,9 +100,31 @@ export class KeyedSteps {
 
   /** The record of such a step. */
   unusedStep(name: string, key: string): Recorded | undefined {
+    return this.unusedRecords(name, key).find(
+      ({ ended }) => ended && (ended.final || !ended.error),
+    );
+  }
+
+  /** The records that further steps with this key get, in their order. Some have no outcome. */
+  unusedRecords(name: string, key: string): Recorded[] {
     const run = this.#run;
-    const records = run.replay.matcher.index.keyed(run.describe("step", name, key));
-    return records.find(({ ended }) => ended && (ended.final || !ended.error));
+    return run.replay.matcher.index.keyed(run.describe("step", name, key));
+  }
+
+  /**
+   * Whether an earlier run has gone on without a result of the next step with this key: after the
+   * step and its retries had failed, it has made another call.
+   */
+  hasGoneOnWithout(name: string, key: string): boolean {
+    const [failed] = this.unusedRecords(name, key);
+    if (!failed?.ended?.error) return false;
+    const { records } = this.#run.replay.journal;
+    for (const { began, ended } of records.slice(records.lastIndexOf(failed) + 1)) {
+      const isRetry = began.name === failed.began.name && began.key === failed.began.key;
+      if (isRetry && ended && !ended.error) return false;
+      if (!isRetry && began.after >= failed.ended.at) return true;
+    }
+    return false;
   }
 
   /** The record of a question or a subtask with this name that this run has not repeated. */
@@ -77,9 +145,14 @@ export class KeyedSteps {
 
   /** Pause the task, because the agent would go on without this record. The promise never settles. */
   pauseFor(unused: Recorded, advice: string): Promise<never> {
-    return this.#run.forFunction(
-      this.#run.pause(new Mismatch("unused", unused, undefined, advice)),
-    );
+    const pausing = this.#run.pause(new Mismatch("unused", unused, undefined, advice));
+    this.tool?.abandon();
+    return this.#run.forFunction(pausing);
+  }
+
+  /** Tell the log and the timeline of the task once that a call is less durable than it seems. */
+  notify(name: string, code: string, text: string): void {
+    this.#run.addWarning(this.#run.storedName(name), code, text);
   }
 
   /** An agent begins with this step, perhaps as the backup of a failed one. */
@@ -94,9 +167,7 @@ export class KeyedSteps {
 
   /** Whether `throwFromStep` would throw a stored error. */
   hasError(name: string, key: string): boolean {
-    const run = this.#run;
-    const records = run.replay.matcher.index.keyed(run.describe("step", name, key));
-    return records.some(({ ended }) => ended?.error);
+    return this.unusedRecords(name, key).some(({ ended }) => ended?.error);
   }
 
   /** If the function ends with this error, the next attempt comes no earlier. */

@@ -32,8 +32,12 @@ export function earlyFailure({ replay, link }: Run, failure: unknown): Mismatch 
   );
 }
 
-/** Throws the error for the worker, or sets `run.mismatch`. */
-export async function onThrown(run: Run, failure: unknown, isFinal: boolean): Promise<void> {
+/** Throws the error for the worker, or sets `run.mismatch`. `reported`: see `Supervisor.onThrown`. */
+export async function onThrown(
+  run: Run,
+  failure: unknown,
+  { isFinal, reported }: { isFinal: boolean; reported: unknown[] },
+): Promise<void> {
   const { replay, link } = run;
   if (run.waits.isSuspended || link.stoppedBy) throw failure;
   const causes = run.dispatcher.causesOf(failure);
@@ -50,6 +54,7 @@ export async function onThrown(run: Run, failure: unknown, isFinal: boolean): Pr
   const errorOf = (id: number) => run.dispatcher.errorOf(id);
   const uncaught = isOwnError ? run.failedAgents.quotedBy(failure, errorOf) : causes;
   const agents = run.failedAgents.toRepeat(uncaught, run.store.rows);
+  agents.push(...reported.flatMap((each) => run.dispatcher.causesOf(each)));
   const again = replay.fail(causes, { defers, agents });
   const { attempt } = run.link.current;
   run.notify(replay.retryNotice(again, { defers, attempt, agent: run.failedAgents.last() }));

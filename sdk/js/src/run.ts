@@ -46,12 +46,33 @@ export interface StepScope {
   /** The addresses and keys of the subtasks that it has used. */
   subtasks: Set<string>;
   source: Source;
+  /** Those of the tools around the step. They keep its output too, because a replay skips it with them. */
+  outerSources: Source[];
   modelCalls: ModelCall[];
   /**
    * The state of the try. After `returned`, the code that the try has left running belongs to the
    * function. After `failed`, it has no output.
    */
   state: "running" | "returned" | "failed";
+}
+
+/** The running step of a framework's tool. The keyed steps inside it have rows of their own. */
+export interface ToolScope {
+  /** The same text in each run, also after a retry. */
+  key: string;
+  sources: Source[];
+  /** End the try without a row, because the run has ended. */
+  abandon(): void;
+}
+
+/** Watches the end of a function whose framework turns errors into text for its model. */
+export interface Supervisor {
+  /** An error for the worker. The function gets it from each further call, and ends with it. */
+  readonly deciding?: unknown;
+  /** Can stop the run. */
+  onReturned(): Promise<void>;
+  /** Returns the errors of steps that this error reports without having them as its cause. */
+  onThrown(failure: unknown): unknown[];
 }
 
 /** The key of one try of a step, and those of the steps that it calls. */
@@ -102,6 +123,7 @@ export class Run {
   readonly prologue: Call[] = [];
   /** Set by a simulation, whose script would give the same answer for ever. */
   onUnfitAnswer?: (problem: InvalidValue) => void;
+  supervisor?: Supervisor;
   readonly answers = new ReceivedAnswers();
   readonly snapshot: Snapshot;
   readonly waits: Waits;

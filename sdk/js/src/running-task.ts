@@ -61,6 +61,7 @@ import { sleep } from "./sleeps.js";
 import { isSame, loadSnapshot, Snapshot } from "./snapshots.js";
 import { StepStore } from "./step-store.js";
 import {
+  type KeyedOptions,
   planStep,
   Step,
   type StepFunction,
@@ -175,6 +176,21 @@ export class RunningTask {
   /** The `key` of the step in which the caller runs, for example for a tool. Undefined outside a step. */
   get stepKey(): string | undefined {
     return this.#run?.step && scopeOf(this.#link)?.keys?.own;
+  }
+
+  /**
+   * Whether an earlier run has passed this code, for example to log only once. It is false inside a
+   * step. No durable call may depend on it.
+   */
+  get isReplaying(): boolean {
+    const run = this.#callersRun();
+    if (run?.step) return false;
+    if (run?.isRepeating) return true;
+    // Without a journal, only the questions show how far an earlier run has come.
+    const hasUnusedAnswer = this.#stored.answered.some(
+      ({ stored, isSaved }) => !stored && !isSaved,
+    );
+    return hasUnusedAnswer && !run?.isDurable;
   }
 
   /** Inside a step: store with it that it has called a language model. The task shows the sum, with that of its subtasks. */
@@ -546,7 +562,9 @@ export class RunningTask {
     const run = this.#callersRun();
     const step = run?.step;
     if (this.id && !run?.isReadOnly && step?.state !== "failed")
-      untraced(() => this.#liveOutput().add(json, step?.source, source));
+      untraced(() =>
+        this.#liveOutput().add(json, step?.source, source, ...(step?.outerSources ?? [])),
+      );
   }
 
   /** Run a call of the function. */
@@ -578,6 +596,7 @@ export class RunningTask {
     }
     if (run?.waits.refusesCall()) throw new Suspended();
     this.#link.checkRunning(name);
+    if (run?.supervisor?.deciding && !run.step) throw run.supervisor.deciding;
     try {
       return call();
     } catch (failure) {
@@ -597,19 +616,32 @@ export class RunningTask {
     name: string,
     key: string,
     work: StepFunction<unknown>,
-    { endsAgent = false } = {},
+    options: KeyedOptions & Pick<StepPlan, "outerTool"> = {},
   ): Promise<unknown> {
     this.#hasFramework = true;
     const result = async () =>
       this.#step(this.run, {
         ...this.#checked("step", () => planStep("step", name, work, { key })),
         role: "framework",
-        endsAgent,
+        ...options,
       });
-    return this.run.forFunction(result());
+    // The caller of a nested step must learn of the end of the run, because its tool goes on.
+    return options.outerTool ? result() : this.run.forFunction(result());
+  }
+
+  /** Like `approve`, for a question whose name is unique in the task. @internal */
+  keyedApproval(question: unknown, options: Omit<ApproveOptions, "timeoutMs">): Promise<unknown> {
+    this.#hasFramework = true;
+    const rules = { ...options, type: "boolean" } as const;
+    return this.#call("ask", (run) => ask(run, question, rules, { isExact: true, isKeyed: true }));
   }
 
   // --- For the worker -------------------------------------------------------------------------------------------
+
+  /** Whether the function has ended. @internal */
+  get hasEnded(): boolean {
+    return this.#link.hasEnded;
+  }
 
   /** Why the program must stop its work. @internal */
   get stoppedBy(): Mq9Error | undefined {
@@ -730,14 +762,17 @@ export class RunningTask {
       result = await (this.#cleanupOf
         ? this.#cleanUp(work, this.#cleanupOf)
         : this.#untilSuspended(work));
+      if (this.#run?.supervisor) await this.#run.supervisor.onReturned();
       if (this.#run) onReturned(this.#run);
-    } catch (failure) {
+    } catch (thrown) {
       const run = this.#run;
+      const failure = run?.supervisor?.deciding ?? thrown;
+      const reported = run?.supervisor?.onThrown(failure) ?? [];
       if (!run?.isDurable) throw failure;
       const needsSteps = this.#cleanups.length || !hasCode(failure, "TASK_FAILED");
       await run.waits.finish(needsSteps ? FINISH_MS : 0);
       if (this.#cleanups.length && !this.stoppedBy) await run.tries.waitIdle(FINISH_MS); // also those after their timeout
-      await onThrown(run, failure, this.isFinal(failure));
+      await onThrown(run, failure, { isFinal: this.isFinal(failure), reported });
     }
     if (this.#run?.mismatch) await this.#pause(this.#run, this.#run.mismatch);
     return result;
@@ -814,6 +849,7 @@ export class RunningTask {
     const run = await this.#readOnlyRun(this.#cleanupOf ?? link.name);
     try {
       await this.#untilSuspended(() => this.#start(program, input), run);
+      await run.supervisor?.onReturned();
       onReturned(run);
     } catch (failure) {
       run.mismatch ??= earlyFailure(run, failure);

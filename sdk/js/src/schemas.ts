@@ -2,12 +2,13 @@
 
 import { invalidRequest, RequestError } from "./errors.js";
 import type { RunningTask } from "./running-task.js";
-import { type Gap, gapsIn } from "./unknown-keys.js";
-import { placeOf, type Untyped } from "./values.js";
+import { type Gap, gapsIn, misspellingsIn, schemaLike } from "./unknown-keys.js";
+import { isEqual, placeOf, type Untyped } from "./values.js";
 import type { WorkFunction } from "./workers.js";
 
 const SCHEMA_CHARS_MAX = 16 * 1024; // the broker drops a larger one
 const TARGET = "draft-2020-12";
+const WARNINGS_MAX = 1000; // senders choose the keys
 const ISSUES_SHOWN = 5; // the reason of a task is short
 
 /** The JSON Schemas of the inputs of functions that `typed` has returned. @internal */
@@ -110,12 +111,36 @@ const completeSchemas = new WeakMap<Schema, Record<string, unknown> | undefined>
 /** The gaps of a value that a schema has accepted. Only its JSON Schema names the fields. @internal */
 export function gapsFor(schema: Schema, value: unknown): Gap[] {
   if (typeof value !== "object" || value === null) return [];
-  if (!completeSchemas.has(schema)) completeSchemas.set(schema, completeSchemaOf(schema));
-  const complete = completeSchemas.get(schema);
+  const complete = completeSchemaOf(schema);
   return complete ? gapsIn(value, complete) : [];
 }
 
+const warnedKeys = new Set<string>();
+
+/** Warn once of each ignored key that is another spelling of a field which keeps its default. */
+function warnOfMisspellings(schema: Schema, value: unknown, output: unknown, what: string): void {
+  if (typeof value !== "object" || value === null) return;
+  for (const gap of gapsIn(value, completeSchemaOf(schema) ?? schemaLike(output))) {
+    const at = (root: unknown, name: string) =>
+      [...gap.path, name].reduce((part: Untyped, key) => part?.[key], root);
+    for (const { field, key } of misspellingsIn(gap)) {
+      const isTaken = isEqual(at(output, field), at(value, key)); // the schema may rename it
+      if (isTaken || warnedKeys.has(key) || warnedKeys.size >= WARNINGS_MAX) continue;
+      warnedKeys.add(key);
+      const place = placeOf(what, gap.path);
+      console.warn(
+        `mq9: the schema ignores "${key}" in ${place}, and its field "${field}" is missing: use one spelling`,
+      );
+    }
+  }
+}
+
 function completeSchemaOf(schema: Schema): Record<string, unknown> | undefined {
+  if (!completeSchemas.has(schema)) completeSchemas.set(schema, converted(schema));
+  return completeSchemas.get(schema);
+}
+
+function converted(schema: Schema): Record<string, unknown> | undefined {
   const converter = (schema["~standard"] as WithJsonSchema).jsonSchema;
   try {
     // With this option, zod describes the other fields of an object that contains a Date.
@@ -139,7 +164,9 @@ export async function validated(
   what: string,
 ): Promise<{ value: unknown } | InvalidValue> {
   const validation = await schema["~standard"].validate(value);
-  return validation.issues ? new InvalidValue(what, validation.issues) : validation;
+  if (validation.issues) return new InvalidValue(what, validation.issues);
+  warnOfMisspellings(schema, value, validation.value, what);
+  return validation;
 }
 
 /** The output of the schema, or without one the value. Throws InvalidValue. */

@@ -36,11 +36,11 @@ export class After {
 }
 
 /**
- * An answer of one user, for `approvers` and `lastAnswer`: `new AnswerFrom("ana", true, { groups: ["finance"] })`
+ * An answer of one user, for `approvers` and `lastAnswer`: `new AnswerBy("ana", true, { groups: ["finance"] })`
  *
  * Other answers in a script have no user, and count also for a question with approvers.
  */
-export class AnswerFrom {
+export class AnswerBy {
   constructor(
     readonly user: string,
     readonly value: unknown = true,

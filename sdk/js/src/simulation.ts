@@ -11,7 +11,7 @@ import { fits } from "./questions.js";
 import { Event } from "./retry.js";
 import { CAPABILITY } from "./routing.js";
 import { RunningTask } from "./running-task.js";
-import { AnswerFrom, resolved, type Script, ScriptedValues, signalsOf } from "./script.js";
+import { AnswerBy, resolved, type Script, ScriptedValues, signalsOf } from "./script.js";
 import { CONTINUED, RECORD } from "./snapshots.js";
 import { StandIn, type StoredTask } from "./stand-in.js";
 import type { StepFunction } from "./steps.js";
@@ -73,7 +73,7 @@ interface Delivery {
 interface ScriptedAnswer {
   dueMs: number;
   value: unknown;
-  from?: AnswerFrom;
+  from?: AnswerBy;
 }
 
 /** A replay does not match its journal. @internal */
@@ -305,7 +305,7 @@ export class Simulation {
     const key = namesOfQuestion(asked).find((each) => this.#answers.has(each));
     if (key === undefined) return undefined;
     const { delayMs, value: given } = await resolved(this.#answers.next(key), question);
-    const from = given instanceof AnswerFrom ? given : undefined;
+    const from = given instanceof AnswerBy ? given : undefined;
     const value = from ? from.value : given;
     if (from && ask.approvers && !from.isAmong(ask.approvers))
       throw new Error(`${from.user} is no approver of the question ${printedJson(question)}`);
@@ -349,9 +349,12 @@ export class Simulation {
   }
 }
 
-/** The name and the text of the question in a TASK.UPDATE. Only its snapshot has the name. */
+/**
+ * The name and the text of the question in a TASK.UPDATE, and the tool that it is about. Only its
+ * snapshot has the name.
+ */
 function namesOfQuestion({ event, snapshot }: Fields): unknown[] {
-  return [snapshot[RECORD].marks?.at(-1).name, event];
+  return [snapshot[RECORD].marks?.at(-1).name, event, event?.approve ?? event?.call];
 }
 
 /** A crash comes before the next step, and lets the running steps end. */

@@ -15,7 +15,7 @@ import { mustHandOver } from "./draining.js";
 import { invalidRequest, TaskFailed } from "./errors.js";
 import { deciding, hasCode } from "./failures.js";
 import { hiddenDataText } from "./hidden-data.js";
-import { checkName, inputJson, shapeOf } from "./history.js";
+import { checkName, hash, inputJson, shapeOf } from "./history.js";
 import { DELAY_MS_MAX } from "./limits.js";
 import { asFirstSeen } from "./older-numbers.js";
 import { className, describe, shortReason } from "./reason.js";
@@ -24,7 +24,7 @@ import { Mismatch, recordOf } from "./replay/calls.js";
 import { LAST_TRY, newRow } from "./replay/journal.js";
 import { lastRowOf } from "./replay/machine.js";
 import { TIMER_MAX_MS } from "./retry.js";
-import { type Run, StepKeys, type StepScope } from "./run.js";
+import { type Run, StepKeys, type StepScope, type ToolScope } from "./run.js";
 import { type RunOutput, Source } from "./run-output.js";
 import type { RunningTask } from "./running-task.js";
 import { newId } from "./sealing.js";
@@ -88,8 +88,18 @@ export type StepResult<T> = unknown extends T
       ? null
       : ThroughJson<T>;
 
+/** What a step of a framework does beside the usual. */
+export interface KeyedOptions {
+  /** The step has the error of its agent, which a replay throws again. */
+  endsAgent?: boolean;
+  /** A replay throws its error again, instead of repeating the step. */
+  replaysErrors?: boolean;
+  /** The step runs a tool: see `ToolScope`. */
+  isTool?: boolean;
+}
+
 /** One call of `task.step`, as the program has written it. */
-export interface StepPlan {
+export interface StepPlan extends KeyedOptions {
   name: string;
   work: StepFunction<unknown>;
   /** Called in place of `work`, which still identifies the step in a replay. */
@@ -99,8 +109,8 @@ export interface StepPlan {
   key?: string;
   /** `framework`: a replay may skip the step, and repeats it after an error. `cleanup`: no later step handles its error. */
   role?: "framework" | "cleanup";
-  /** This step of a framework has the error of its agent, which a replay throws again. */
-  endsAgent?: boolean;
+  /** The tool inside whose step this one runs. */
+  outerTool?: ToolScope;
   delaysMs: number[];
   timeoutMs?: number;
 }
@@ -194,7 +204,12 @@ export class Step {
   }
 
   get #replaysErrors(): boolean {
-    return this.plan.endsAgent || this.plan.role !== "framework";
+    const { endsAgent, replaysErrors, role } = this.plan;
+    return endsAgent || replaysErrors || role !== "framework";
+  }
+
+  get #outerSources(): Source[] {
+    return this.plan.outerTool?.sources ?? [];
   }
 
   #fields(): CallFields {
@@ -209,7 +224,8 @@ export class Step {
       // Without an input, only its closure says what a step works on.
       unseen: input ? undefined : work,
       optional: role === "framework",
-      ...(role === "cleanup" && { reactsTo: [], joins: false }),
+      isNested: Boolean(plan.outerTool),
+      ...((role === "cleanup" || plan.outerTool) && { reactsTo: [], joins: false }),
     };
   }
 
@@ -220,7 +236,8 @@ export class Step {
     const value = asFirstSeen(await run.value(row), () => run) as Fields;
     if (row.kind === "step") {
       if (!row.isOwn && !run.isReadOnly)
-        for (const part of value.parts ?? []) this.output().add(encodeJson(part, "part"));
+        for (const part of value.parts ?? [])
+          this.output().add(encodeJson(part, "part"), ...this.#outerSources);
       if (row.isOwn) return { result: this.#returned?.result(value) };
       const onUse = (problem: string) => {
         run.stop(new Mismatch("type", call.record, call, run.link.seal ? "" : problem));
@@ -244,8 +261,11 @@ export class Step {
     this.#sharesKey = first ? !(await run.value(first)).nested_keys : run.snapshot.hasSharedKeys;
     while (!record.ended) {
       const failures = record.rows.filter((row) => row.number > run.store.retriedAt);
-      await run.sleepUntil(call.name, failures.at(-1)?.dueMs ?? 0, this.#signal);
-      await this.#untilAdmitted(call);
+      // Inside a running tool, a wait for the end of the run would never end.
+      if (!this.plan.outerTool) {
+        await run.sleepUntil(call.name, failures.at(-1)?.dueMs ?? 0, this.#signal);
+        await this.#untilAdmitted(call);
+      }
       for (const gate of gates) gate.countSteps(1);
       try {
         await run.waits.work(() => this.#try(call, failures.length + 1));
@@ -274,6 +294,7 @@ export class Step {
       sends: [],
       subtasks: new Set(),
       source: new Source(),
+      outerSources: this.#outerSources,
       modelCalls: [],
       state: "running",
     };
@@ -379,7 +400,7 @@ export class Step {
   ): Promise<unknown> {
     const { name, timeoutMs } = this.plan;
     const work = this.plan.wrapper ?? this.plan.work;
-    const scope = { ...this.scope, step, keys };
+    const scope: Scope = { ...this.scope, step, keys, tool: undefined };
     const stopping = new AbortController();
     const running: RunningStep = {
       key: keys.own,
@@ -405,6 +426,14 @@ export class Step {
             timeoutMs,
           );
           stopping.signal.addEventListener("abort", () => reject(stopping.signal.reason));
+        }
+        if (this.plan.isTool && step && storedName) {
+          const abandon = () => {
+            stopping.abort(new Suspended());
+            reject(stopping.signal.reason);
+          };
+          const key = hash(JSON.stringify([name, this.plan.key])).slice(0, 16);
+          scope.tool = { key, sources: [step.source, ...step.outerSources], abandon };
         }
         const traced = () => runIn(span, this.#traceParent, () => work(running));
         const call = () => this.#asCaller(() => runFunction(scope, traced));

@@ -6,6 +6,8 @@
 import { kindOf } from "./values.js";
 import type { Fields } from "./wire.js";
 
+const DEPTH_MAX = 16; // the output of a schema can contain itself
+
 /** One object in a value. */
 export interface Gap {
   path: (string | number)[];
@@ -16,6 +18,29 @@ export interface Gap {
 /** The gaps of a value that fits this JSON Schema otherwise. */
 export function gapsIn(value: unknown, schema: Fields): Gap[] {
   return new GapFinder(schema).find(value, schema, []);
+}
+
+/** A JSON Schema with the fields of this value. */
+export function schemaLike(value: unknown, depth = 0): Fields {
+  if (depth > DEPTH_MAX) return {};
+  if (Array.isArray(value))
+    return { prefixItems: value.map((item) => schemaLike(item, depth + 1)) };
+  if (kindOf(value) !== "Object") return {};
+  const fields = Object.entries(value as Fields).map(([name, item]) => [
+    name,
+    schemaLike(item, depth + 1),
+  ]);
+  return { properties: Object.fromEntries(fields) };
+}
+
+/** The missing fields with an unknown key that differs from them only in case or underscores. */
+export function misspellingsIn({ missing, unknown }: Gap): { field: string; key: string }[] {
+  const plain = (name: string) => name.replaceAll("_", "").toLowerCase();
+  const keys = new Map(unknown.map((key) => [plain(key), key]));
+  return missing.flatMap((field) => {
+    const key = keys.get(plain(field));
+    return key === undefined ? [] : { field, key };
+  });
 }
 
 class GapFinder {

@@ -101,6 +101,31 @@ async def test_message_during_an_approval_gets_the_past(
     )
 
 
+async def test_context_stays_with_the_conversation(stage: AgentUnderTest) -> None:
+    stage.start(keeps_context=True)
+    talk = {"session": await stage.client.mailbox_create(ttl_s=600), "context": 1024}
+    await (await stage.submit(plan([("note", "F7")]), **talk)).result()
+    await (await stage.submit(plan(), **talk)).result()
+    task = await stage.submit(plan([("note", "12A")], [("send", "a")], [("note", "B")]), **talk)
+    await task.answer(True, question=await next_question(task))
+    assert "<F7,12A,B>" in await task.result()
+    assert "<alone>" in await (await stage.submit(plan([("note", "alone")]))).result()
+
+
+async def test_kill_inside_a_subagent_repeats_no_finished_call(stage: AgentUnderTest) -> None:
+    stage.models.held.add("model 1")
+    task = await stage.submit(plan([("delegate", "a")]))
+    await stage.until(lambda: "model 1" in stage.models.calls)
+    await stage.crash()
+    assert "<search a" in await task.result()
+    assert stage.models.calls == ["model 0", "model 0", "search a", *["model 1"] * 3]
+    assert (await task.status()).usage.model_calls == 4
+    calls = [
+        part.value["name"] async for part in task.stream(typed=True) if part.type == "tool_call"
+    ]
+    assert calls == ["delegate", "search"]
+
+
 async def test_retried_turn_gets_a_new_place(stage: AgentUnderTest) -> None:
     talk = {"session": await stage.client.mailbox_create(ttl_s=600), "context": 1024}
     first = await stage.submit(plan([("send", "a")]), **talk)

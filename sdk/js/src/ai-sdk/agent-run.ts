@@ -5,33 +5,32 @@
  * model response, and for a tool the call as the model has written it.
  */
 
-import type { ModelMessage, ProviderMetadata, Tool } from "ai";
+import type { ModelMessage, ProviderMetadata, Tool, ToolSet } from "ai";
 import { currentTask, newContext } from "../context.js";
 import { Mq9Error, TaskFailed } from "../errors.js";
-import { hasCode } from "../failures.js";
-import { hash } from "../history.js";
+import { type Budget, budgetWithin } from "../frameworks/budget.js";
+import { Meter } from "../frameworks/meter.js";
+import { AgentOutput, questionAbout, shortName, type ToolCall } from "../frameworks/output.js";
+import { isBilled, isRefusal, retryAfterMs } from "../frameworks/provider-errors.js";
+import { isForWorker, type Mark, Recorder } from "../frameworks/recorder.js";
+import { toStored } from "../frameworks/stored-values.js";
+import { hash, inputJson } from "../history.js";
 import { KeyedSteps } from "../keyed-steps.js";
 import { sourcePath } from "../labels.js";
 import type { Capability } from "../message.js";
 import type { RunningTask } from "../running-task.js";
 import { newId } from "../sealing.js";
+import type { KeyedOptions } from "../steps.js";
 import type { Tokens } from "../usage.js";
-import { type Budget, budgetWithin } from "./budget.js";
 import { resultSchema } from "./caller-results.js";
 import { Conversation } from "./conversation/conversation.js";
 import { resultMessage, type ToolOutput } from "./conversation/messages.js";
-import { Meter } from "./meter.js";
-import { AgentOutput, questionAbout } from "./output.js";
-import { isBilled, isRefusal, retryAfterMs } from "./provider-errors.js";
 import { RecordedError } from "./recorded-error.js";
 import { genAiSpan, type Tracer } from "./spans.js";
-import { toStored } from "./stored-values.js";
 
-const NAME_CHARS_MAX = 60; // of a tool in the name of a row
 const RELAY_IDLE_MS = 15_000; // a silent subtask occupies the worker of its parent this long; most models begin sooner
 
 const runs = newContext<AgentRun>();
-const meters = new WeakMap<RunningTask, Meter>();
 const begunAgents = new WeakMap<RunningTask, Set<string>>();
 
 /** The options that do not go to the agent. */
@@ -53,13 +52,6 @@ export interface RunOptions {
   name?: string;
   /** Gets the spans of the agent, its models and its tools, in place of the registered SDK. */
   tracer?: Tracer;
-}
-
-/** @internal */
-export interface ToolCall {
-  toolName: string;
-  toolCallId: string;
-  input: unknown;
 }
 
 /** `value` is the response as JSON. `model` is the name in the response. @internal */
@@ -95,6 +87,8 @@ export class AgentRun {
   hasEnded = false;
   /** What the provider has said about each tool call, by id. */
   readonly callMetadata = new Map<string, ProviderMetadata | undefined>();
+  /** The tools of the subagents that hooks and tools run, by the SDK's id for each `generate`. */
+  readonly otherTools = new Map<string, ToolSet>();
   readonly #agent: string; // tells it from other agents in the task
   readonly #steps: KeyedSteps;
   readonly #recordedError: RecordedError;
@@ -104,6 +98,7 @@ export class AgentRun {
   readonly #unmadeCalls = new Map<string, ToolCall>(); // of the latest response, by id
   readonly #outer?: AgentRun;
   #scope = "";
+  #recordsAll = true; // false if an earlier release has begun the agent, whose rows have another form
   #responses = 0;
   #hasFailedRequest = false; // the latest model call, also that of a hook
   #hasFailedStep = false; // since the latest response of the agent; a replay would repeat it
@@ -124,8 +119,7 @@ export class AgentRun {
       outer ? outer.#budget : {},
       task.message.headers,
     );
-    this.#meter = meters.get(task) ?? new Meter(task, this.#steps);
-    meters.set(task, this.#meter);
+    this.#meter = Meter.of(task);
     const hasConversation = !outer && !this.isInStep && options.conversation !== false;
     const form = hasConversation ? `ai-sdk ${options.name ?? "agent"}` : "";
     this.conversation = new Conversation(task, this.#steps, form, this.#agent, options.ifBusy);
@@ -139,19 +133,38 @@ export class AgentRun {
     return this.#steps.isInStep;
   }
 
+  /** Whether the recorder has the calls of subagents that the caller starts. */
+  get recordsOtherCalls(): boolean {
+    return this.#recordsAll && this.#steps.canStore;
+  }
+
+  /** Whether the responses of their models are stored. */
+  get storesOtherCalls(): boolean {
+    return this.recordsOtherCalls || !this.isInStep;
+  }
+
+  /** The hooks after each response have an order of their own. A tool has its branch. */
+  get group(): string {
+    return `${this.#scope} ${this.#responses}`;
+  }
+
   /** The first step, whose prompt distinguishes this agent from others in the same task. Returns the messages for the model. */
   async begin(prompt: string | ModelMessage[]): Promise<ModelMessage[]> {
     const first = async () => ({
       scope: newId(),
       agent: this.#agent,
+      recordsAll: true,
       ...(await this.conversation.enter()),
     });
-    const { scope, agent, ...entered } = await this.task.step(this.options.name ?? "agent", first, {
-      input: toStored(prompt),
-    });
+    const name = this.options.name ?? "agent";
+    const input = toStored(prompt);
+    const { scope, agent, recordsAll, ...entered } = this.#steps.tool
+      ? await this.#beginInTool(name, input, first)
+      : await this.task.step(name, first, { input });
     this.#checkOwner(agent);
+    this.#recordsAll = Boolean(recordsAll);
     this.#scope = scope;
-    this.#steps.onAgentBegun(this.options.name ?? "agent");
+    this.#steps.onAgentBegun(name);
     this.#recordedError.open(scope);
     this.conversation.hasFailed = this.#recordedError.exists;
     return this.conversation.open(
@@ -159,6 +172,22 @@ export class AgentRun {
       scope,
       typeof prompt === "string" ? [{ role: "user", content: prompt }] : prompt,
     );
+  }
+
+  /** A replay skips the first step of a subagent together with its tool, so it needs a key. */
+  #beginInTool<T extends object>(
+    name: string,
+    input: unknown,
+    first: () => Promise<T>,
+  ): Promise<T> {
+    const request = { name, line: `${name} ${this.#agent}`, content: inputJson(input) };
+    return Recorder.of(this.task).request(request, async (key, mark) => {
+      const begun = await this.#steps.step(name, key, async () => ({
+        ...(await first()),
+        mark: mark(),
+      }));
+      return begun as T & { mark: Mark };
+    });
   }
 
   /** Parallel agents with the same prompt can begin in another order in a replay, and would swap their responses. */
@@ -207,13 +236,19 @@ export class AgentRun {
   }
 
   /** Run a keyed step, unless it would continue an agent that has failed. */
-  async #step(name: string, key: string, work: () => Promise<unknown>): Promise<unknown> {
+  async #step(
+    name: string,
+    key: string,
+    work: () => Promise<unknown>,
+    options?: KeyedOptions,
+  ): Promise<unknown> {
+    const { isInStep } = this; // a tool decides itself what the error of its subagent means
     this.#recordedError.beforeStep(name, key);
     try {
-      return await this.#steps.step(name, key, work);
+      return await this.#steps.step(name, key, work, options);
     } catch (failure) {
       // A form has its own record of a cancellation.
-      this.#hasFailedStep ||= !this.task.run.signalFor()?.aborted;
+      this.#hasFailedStep ||= !isInStep && !this.task.run.signalFor()?.aborted;
       throw failure;
     }
   }
@@ -236,38 +271,46 @@ export class AgentRun {
 
   /** Whether an earlier run has continued beyond this point. */
   get hasNextResponse(): boolean {
-    return !this.isInStep && this.#steps.hasStep("model", `${this.#scope} ${this.#responses}`);
+    return (
+      this.#steps.canStore && this.#steps.hasStep("model", `${this.#scope} ${this.#responses}`)
+    );
   }
 
   /** The stored response, or that of the request. */
   async callModel(model: ModelName, request: ModelRequest): Promise<unknown> {
     if (this.#unmadeCalls.size) await this.#checkUnmadeCalls();
-    const response = await this.#modelStep(`${this.#scope} ${this.#responses}`, model, request);
+    const response = await this.#modelStep(this.group, () => this.#request(model, request));
     this.#responses++;
     this.#hasFailedStep = false;
     return response;
   }
 
-  /**
-   * Call a model for a hook or a tool. Its prompt can contain the time, so an ordinary step finds
-   * its key: that tolerates changes.
-   */
+  /** Call a model for a hook or a tool. */
   async callOtherModel(
     model: ModelName,
     request: ModelRequest,
     prompt: () => unknown,
   ): Promise<unknown> {
-    if (this.isInStep) return this.guard(() => this.#request(model, request));
+    const send = () => this.#request(model, request);
+    if (this.recordsOtherCalls) {
+      const line = `${model.provider} ${model.modelId}`;
+      const described = { name: "model", line, content: inputJson(prompt()), group: this.group };
+      const stored = await Recorder.of(this.task).request(described, async (key, mark) => {
+        const work = async () => ({ response: await send(), mark: mark() });
+        return (await this.#modelStep(key, work)) as { response: unknown; mark: Mark };
+      });
+      return stored.response;
+    }
+    if (this.isInStep) return this.guard(send);
+    // An earlier release has found the key of each call with an ordinary step.
     const key = await this.#watched(
       this.task.step(`hook ${this.#responses}`, () => newId(), { input: [this.#scope, prompt()] }),
     );
-    return this.#modelStep(key, model, request);
+    return this.#modelStep(key, send);
   }
 
-  async #modelStep(key: string, model: ModelName, request: ModelRequest): Promise<unknown> {
-    const response = await this.guard(() =>
-      this.#step("model", key, () => this.#request(model, request)),
-    );
+  async #modelStep(key: string, work: () => Promise<unknown>): Promise<unknown> {
+    const response = await this.guard(() => this.#step("model", key, work));
     this.#meter.hasResponse = true;
     this.#hasFailedRequest = false;
     return response;
@@ -278,24 +321,13 @@ export class AgentRun {
       "gen_ai.provider.name": provider.split(".")[0],
       "gen_ai.request.model": modelId,
     };
-    let billed: (Tokens & { model?: string }) | undefined;
-    const onBilled = (tokens: Tokens) => {
-      billed = tokens;
-    };
-    await this.#meter.beginCall(this.#budget);
-    try {
-      return await genAiSpan(
-        this.options.tracer,
-        { operation: "chat", target: modelId, attributes },
-        async (span) => {
-          const {
-            value,
-            messages,
-            model = modelId,
-            inputTokens = 0,
-            outputTokens = 0,
-          } = await request(onBilled);
-          billed = { model, inputTokens, outputTokens };
+    const operation = { operation: "chat", target: modelId, attributes } as const;
+    return this.#meter.call(modelId, this.#budget, async (onBilled) => {
+      try {
+        return await genAiSpan(this.options.tracer, operation, async (span) => {
+          const reply = await request(onBilled);
+          const { value, messages, model = modelId, inputTokens = 0, outputTokens = 0 } = reply;
+          onBilled({ model, inputTokens, outputTokens });
           span?.setAttributes({
             "gen_ai.response.model": model,
             "gen_ai.usage.input_tokens": inputTokens,
@@ -303,17 +335,13 @@ export class AgentRun {
           });
           if (messages) await this.conversation.add(`model ${this.#responses}`, messages);
           return value;
-        },
-      );
-    } catch (failure) {
-      this.#hasFailedRequest = true;
-      if (isBilled(failure)) billed ??= {};
-      throw failure;
-    } finally {
-      this.#meter.endCall(billed);
-      const { model = modelId, ...tokens } = billed ?? {};
-      if (billed) this.task.countModelCall(model, tokens);
-    }
+        });
+      } catch (failure) {
+        this.#hasFailedRequest = true;
+        if (isBilled(failure)) onBilled({});
+        throw failure;
+      }
+    });
   }
 
   // --- Tools ------------------------------------------------------------------------------------------------------
@@ -361,7 +389,12 @@ export class AgentRun {
         { operation: "execute_tool", target: toolName, attributes },
         work,
       );
-    return this.#step(toolStepName(toolName), this.#keyOf(call), traced);
+    return this.toolStep(toolStepName(toolName), this.#keyOf(call), traced);
+  }
+
+  /** A step in which the calls of a subagent are recorded too. */
+  toolStep(name: string, key: string, work: () => Promise<unknown>): Promise<unknown> {
+    return this.#step(name, key, work, { isTool: true });
   }
 
   /** Keep the result of a call in case the turn is stopped. It must equal the message of the SDK, or it is stored twice. */
@@ -377,9 +410,7 @@ export class AgentRun {
     const key = `${this.#keyOf(call)} ${this.#decisions.has(this.#questionName(call))}`;
     const work = async () => ({ verdict: await policy() });
     return Object(
-      await this.guard(() =>
-        this.#step(`policy ${call.toolName.slice(0, NAME_CHARS_MAX)}`, key, work),
-      ),
+      await this.guard(() => this.#step(`policy ${shortName(call.toolName)}`, key, work)),
     ).verdict;
   }
 
@@ -452,7 +483,7 @@ export class AgentRun {
   }
 
   #nameOf(call: ToolCall): string {
-    return `${call.toolName.slice(0, NAME_CHARS_MAX)} ${this.#keyOf(call)}`;
+    return `${shortName(call.toolName)} ${this.#keyOf(call)}`;
   }
 
   /** Some providers use the same ids in each response. */
@@ -475,10 +506,5 @@ export class AgentRun {
 }
 
 function toolStepName(toolName: string): string {
-  return `tool ${toolName.slice(0, NAME_CHARS_MAX)}`;
-}
-
-/** @internal */
-export function isForWorker(failure: unknown): boolean {
-  return hasCode(failure, "TASK_FAILED") || hasCode(failure, "RETRY_LATER");
+  return `tool ${shortName(toolName)}`;
 }

@@ -4,7 +4,7 @@
  * Plain objects, arrays, maps and sets are state. Functions and instances of other classes are services, which all runs share.
  */
 
-import { fromStored, toStored } from "./stored-values.js";
+import { fromStored, toStored } from "../frameworks/stored-values.js";
 
 type Container = Record<string, unknown>;
 
@@ -56,6 +56,7 @@ export async function withCopy<T, R>(
       warnedOf.add(owner);
       console.warn(
         `mq9: a task has changed its own copy of \`${change.path.join(".")}\`, which the program and other tasks do not see. ` +
+          "To keep a context for the next turn of a conversation, pass `keepContext: true`. " +
           "To share data, put it into an instance of a class",
       );
     }

@@ -7,9 +7,10 @@ import {
   type ModelMessage,
   wrapLanguageModel,
 } from "ai";
+import type { EmitTokens } from "../frameworks/output.js";
+import { fromStored, toStored } from "../frameworks/stored-values.js";
 import type { AgentRun, ModelReply, ModelRequest } from "./agent-run.js";
-import type { EmitTokens } from "./output.js";
-import { fromStored, toStored } from "./stored-values.js";
+import { streamWithUsage } from "./stream-usage.js";
 
 type Model = ReturnType<typeof wrapLanguageModel>;
 /** @internal */
@@ -47,11 +48,15 @@ export function stepModel(given: LanguageModel, run: AgentRun): Model {
   return wrapLanguageModel({
     model,
     middleware: {
-      async wrapGenerate({ doGenerate, doStream }) {
+      async wrapGenerate({ doGenerate, doStream, params }) {
         const request: ModelRequest = async (onBilled) => {
           const emit = run.options.stream === false ? () => {} : run.output.response();
           const response = streams
-            ? await readStream((await doStream()).stream, emit, onBilled)
+            ? await readStream(
+                (await streamWithUsage(model, params, doStream)).stream,
+                emit,
+                onBilled,
+              )
             : await doGenerate();
           for (const part of streams ? [] : response.content)
             if (isText(part)) emit(part.type, part.text);

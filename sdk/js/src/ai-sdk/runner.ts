@@ -3,16 +3,17 @@
 import { type ModelMessage, ToolLoopAgent } from "ai";
 import { currentTask } from "../context.js";
 import { invalidRequest, TaskFailed } from "../errors.js";
+import { checkBudget } from "../frameworks/budget.js";
+import { REFUSAL, type ToolCall } from "../frameworks/output.js";
 import { checkApprovers } from "../questions.js";
 import { kindOf, printedJson } from "../values.js";
-import { AgentRun, type RunOptions, type ToolCall } from "./agent-run.js";
-import { checkBudget } from "./budget.js";
-import { withCopy } from "./contexts.js";
+import { AgentRun, type RunOptions } from "./agent-run.js";
+import { applyChanges, changesIn, copyOf, withCopy } from "./contexts.js";
 import { placeholder } from "./conversation/messages.js";
 import { stepModel } from "./models.js";
 import { watchOtherModels } from "./other-models.js";
 import { genAiSpan } from "./spans.js";
-import { REFUSAL, stepPolicy, stepTools } from "./tools.js";
+import { stepPolicy, stepTools } from "./tools.js";
 
 // biome-ignore lint/suspicious/noExplicitAny: the program defines the options, the tools and the output
 type AnyAgent = ToolLoopAgent<any, any, any, any>;
@@ -22,6 +23,8 @@ type Generated = Awaited<ReturnType<AnyAgent["generate"]>>;
 export interface AgentOptions extends RunOptions {
   /** The call options, for the `callOptionsSchema` of the agent. */
   options?: unknown;
+  /** Stores what a turn has changed in `toolsContext` and `runtimeContext` with the conversation, for its next turn. */
+  keepContext?: boolean;
 }
 
 export interface AgentResult {
@@ -37,6 +40,7 @@ export function agentWorker(
   options: AgentOptions = {},
 ): (payload: unknown) => Promise<unknown> {
   checkArguments(agent, options);
+  watchOtherModels();
   return (payload) =>
     withCopy(options, { options: options.options }, async (copy) => {
       const result = await runAgent(agent, promptOf(payload), { ...options, ...copy });
@@ -63,20 +67,24 @@ export async function runAgent(
   // The promise of a run that waits never settles, but its span must end.
   const until = () => task.signal;
   const { toolsContext, runtimeContext } = agent.settings;
-  return withCopy(agent, { toolsContext, runtimeContext }, (copy) =>
+  const contexts = { toolsContext, runtimeContext };
+  const start = (copy: typeof contexts) =>
     genAiSpan(options.tracer, { ...span, until }, () =>
-      runToEnd({ ...agent.settings, ...copy }, prompt, run, options.options),
-    ),
-  );
+      runToEnd({ ...agent.settings, ...copy }, prompt, run, options),
+    );
+  return options.keepContext ? start(copyOf(contexts)) : withCopy(agent, contexts, start);
 }
 
 async function runToEnd(
   settings: Settings,
   prompt: string | ModelMessage[],
   run: AgentRun,
-  options: unknown,
+  { options, keepContext }: AgentOptions,
 ): Promise<AgentResult> {
   const earlier = await run.begin(prompt);
+  const contexts = { toolsContext: settings.toolsContext, runtimeContext: settings.runtimeContext };
+  const initial = keepContext && copyOf(contexts);
+  if (initial) applyChanges(contexts, run.conversation.context);
   const responses: ModelMessage[] = [];
   const copy: AnyAgent = new ToolLoopAgent(stepSettings(settings, run));
   const generate = () =>
@@ -95,6 +103,7 @@ async function runToEnd(
       responses.push(...result.responseMessages);
       if (await answerApprovals(result, responses, run)) continue;
       await run.end(responses);
+      if (initial) await run.conversation.keepContext(changesIn(initial, contexts));
       return {
         output: run.handOff ?? outputOf(settings, result),
         messages: [...earlier, ...responses],

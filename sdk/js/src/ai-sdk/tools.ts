@@ -2,16 +2,17 @@
 
 import { type JSONValue, jsonSchema, type Tool, type ToolSet } from "ai";
 import { invalidRequest, isError, TaskFailed } from "../errors.js";
+import { REFUSAL, type ToolCall } from "../frameworks/output.js";
+import { isForWorker } from "../frameworks/recorder.js";
+import { fromStored, toStored } from "../frameworks/stored-values.js";
 import type { Capability } from "../message.js";
+import { isRecordedTool, lastOutput } from "../recorded/tool.js";
 import { checkSealOptions } from "../sealing.js";
 import { printedJson } from "../values.js";
-import { type AgentRun, isForWorker, type ToolCall } from "./agent-run.js";
+import type { AgentRun } from "./agent-run.js";
 import { applyChanges, type Change, changesIn, copyOf } from "./contexts.js";
 import type { ToolOutput } from "./conversation/messages.js";
-import { fromStored, toStored } from "./stored-values.js";
 
-/** The text that tells the model of a refusal. @internal */
-export const REFUSAL = "The user has refused this call.";
 const SUBTASK = Symbol("subtask");
 
 interface Subtask {
@@ -75,7 +76,8 @@ interface CallOptions {
   context?: unknown;
 }
 
-interface Outcome {
+/** @internal */
+export interface Outcome {
   output?: unknown;
   error?: string;
   /** Absent if the tool has thrown something other than an Error. */
@@ -115,7 +117,7 @@ async function outputOf(
   if (await run.wasRefused(call)) throw new Error(REFUSAL);
   if (tool[SUBTASK]) return kept(await askAgent(tool[SUBTASK], call, run));
   if (!tool.execute) return kept(await run.askForResult(call, tool));
-  if ([run.options.toolsWithSteps].flat().includes(call.toolName)) return kept(await work());
+  if (hasOwnSteps(call.toolName, tool, run)) return kept(await work());
   let hasRun = false;
   const outcome = (await run.callTool(call, async () => {
     hasRun = true;
@@ -126,6 +128,16 @@ async function outputOf(
     return changes.length ? { ...outcome, changes } : outcome;
   })) as Outcome;
   if (!hasRun) applyChanges(options.context, outcome.changes ?? []);
+  return outputIn(outcome);
+}
+
+/** Whether a tool makes durable calls itself, and so is no step. @internal */
+export function hasOwnSteps(toolName: string, tool: Tool, run: AgentRun): boolean {
+  return [run.options.toolsWithSteps].flat().includes(toolName) || isRecordedTool(tool.execute);
+}
+
+/** Returns or throws what a tool has. @internal */
+export function outputIn(outcome: Outcome): unknown {
   if (outcome.error === undefined) return fromStored(outcome.output);
   throw outcome.name === undefined
     ? outcome.error
@@ -151,14 +163,23 @@ async function outcomeOf(toolName: string, work: () => Promise<unknown>): Promis
   try {
     return { output: toStored(await work()) };
   } catch (failure) {
-    if (!(failure instanceof Error)) return { error: textOf(failure) };
-    const { name, message } = failure;
-    if (!isForWorker(failure)) return { error: message, name };
-    if (!message.includes("cannot be inside a step")) throw failure;
+    if (!isForWorker(failure)) return failedOutcome(failure);
+    if (!isWaitInStep(failure)) throw failure;
     throw new TaskFailed(
       `the tool ${toolName} waits: pass toolsWithSteps: ["${toolName}"] to the adapter`,
     );
   }
+}
+
+/** @internal */
+export function failedOutcome(failure: unknown): Outcome {
+  if (failure instanceof Error) return { error: failure.message, name: failure.name };
+  return { error: textOf(failure) };
+}
+
+/** @internal */
+export function isWaitInStep(failure: unknown): boolean {
+  return isForWorker(failure) && (failure as Error).message.includes("cannot be inside a step");
 }
 
 /**
@@ -173,14 +194,6 @@ function textOf(thrown: unknown): string {
   } catch {
     return String(thrown);
   }
-}
-
-/** A tool can be a generator, whose last value is its result. */
-async function lastOutput(result: unknown): Promise<unknown> {
-  if (!(Symbol.asyncIterator in Object(result))) return result;
-  let last: unknown;
-  for await (const each of result as AsyncIterable<unknown>) last = each;
-  return last;
 }
 
 /** A model also gets the failure of the subtask as text, but a hand-off fails the task. */

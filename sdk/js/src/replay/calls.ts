@@ -89,6 +89,8 @@ export class Call implements Topic {
   exact = false;
   /** A replay may skip it. */
   optional = false;
+  /** Whether a running step makes the call. A replay skips it with that step, so it decides no order. */
+  isNested = false;
   /** Whether the call gets a `place`: its number among the calls with this name. */
   placed = false;
   /**

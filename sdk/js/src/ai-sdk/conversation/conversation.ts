@@ -7,12 +7,13 @@
 
 import type { ModelMessage } from "ai";
 import { RetryLater } from "../../errors.js";
+import { Queue } from "../../frameworks/queue.js";
+import { fromStored } from "../../frameworks/stored-values.js";
 import { hash } from "../../history.js";
 import type { KeyedSteps } from "../../keyed-steps.js";
 import type { RunningTask } from "../../running-task.js";
 import { header } from "../../wire.js";
-import { Queue } from "../queue.js";
-import { fromStored } from "../stored-values.js";
+import type { Change } from "../contexts.js";
 import { type Earlier, readEarlier } from "./checkpointed.js";
 import { itemsOf, paired } from "./messages.js";
 import { SessionLink, type StoredConversation } from "./session-link.js";
@@ -30,6 +31,8 @@ const SUMMARY =
 export class Conversation {
   /** This turn has ended in an earlier run, so its entries are final. */
   hasFailed = false;
+  /** What the latest earlier turn of this agent has kept of its contexts. */
+  context: Change[] = [];
   readonly #link: SessionLink;
   readonly #writes = new Queue();
   #earlier: Earlier = {};
@@ -97,6 +100,8 @@ export class Conversation {
         (turn) => turn.task !== task && turns.has(turn.id),
       );
       this.#before = earlier.flatMap((turn) => turn.items);
+      const hasContext = (turn: Turn) => turn.context && turn.agent === this.agent;
+      this.context = earlier.findLast(hasContext)?.context ?? [];
       this.#previous = turns.get(earlier.filter((turn) => turn.order.length).at(-1)?.id ?? "");
     } else if (!turns.has("imported")) {
       await this.#append(new Turn("imported"), (turn) => turn.entryFor(history));
@@ -134,6 +139,12 @@ export class Conversation {
     await this.#append(this.#own, (own) => own.entryFor(items));
     // Otherwise the old checkpoint would return when the user has deleted all entries.
     if (history) await this.steps.addHistory({ session, form: this.form, history: null });
+  }
+
+  /** Store the changes of the contexts for the next turn. */
+  async keepContext(changes: Change[]): Promise<void> {
+    const stored = JSON.parse(JSON.stringify(changes)); // as a replay finds them
+    if (this.#own) await this.#append(this.#own, (own) => own.entryWithContext(stored));
   }
 
   /**

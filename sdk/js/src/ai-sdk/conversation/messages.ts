@@ -1,7 +1,7 @@
 /** The messages of the AI SDK as items of a conversation, and back. No IO. */
 
 import type { ModelMessage, ProviderMetadata, ToolResultPart } from "ai";
-import { toStored } from "../stored-values.js";
+import { toStored } from "../../frameworks/stored-values.js";
 
 const NO_RESULT = "The turn ended before this call had a result. The tool may or may not have run."; // for the model
 

@@ -1,6 +1,7 @@
 /** The turns of a conversation as its entries describe them, and the entries for a change. No IO (docs/design/frameworks.md). */
 
 import { isEqual } from "../../values.js";
+import type { Change } from "../contexts.js";
 
 /** @internal */
 export interface Entry {
@@ -12,12 +13,15 @@ export interface Entry {
   items?: unknown[];
   key?: string;
   order?: number[];
+  /** How the contexts at the end of the turn differ from those of the agent. */
+  context?: Change[];
 }
 
 /** `pool` has all items that the turn has stored, and `order` the positions of those that count. @internal */
 export class Turn {
   readonly pool: unknown[] = [];
   order: number[] = [];
+  context?: Change[];
   /** The positions that each call has added. */
   readonly keys = new Map<string, number[]>();
 
@@ -32,7 +36,15 @@ export class Turn {
   }
 
   /** `at` is below the size of the pool if the writer did not learn that an earlier entry was stored. */
-  apply({ at, items = [], order, task = this.task, agent = this.agent, key }: Entry): void {
+  apply({
+    at,
+    items = [],
+    order,
+    task = this.task,
+    agent = this.agent,
+    key,
+    context,
+  }: Entry): void {
     if (at < this.pool.length) {
       this.order = this.order.filter((position) => position < at);
       for (const [name, added] of this.keys)
@@ -43,6 +55,7 @@ export class Turn {
     this.order = order ?? [...this.order, ...added];
     this.task = task;
     this.agent = agent;
+    this.context = context ?? this.context;
     if (key !== undefined) this.keys.set(key, added);
   }
 
@@ -53,6 +66,11 @@ export class Turn {
     if (isEqual(before, items)) return undefined;
     const kept = this.order.filter((position) => !replaced.includes(position));
     return { ...this.#entry(items, [...kept, ...this.#positionsOf(items)]), key };
+  }
+
+  /** Undefined if the turn has this context. */
+  entryWithContext(context: Change[]): Entry | undefined {
+    return isEqual(context, this.context) ? undefined : { ...this.#entry([], this.order), context };
   }
 
   /** An entry without items. */

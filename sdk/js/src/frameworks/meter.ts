@@ -1,7 +1,8 @@
 /** Counts the model calls of one run of a task, and checks its budgets before each call. */
 
+import { newContext } from "../context.js";
 import { hasCode } from "../failures.js";
-import type { KeyedSteps } from "../keyed-steps.js";
+import { KeyedSteps } from "../keyed-steps.js";
 import type { RunningTask } from "../running-task.js";
 import { type Tokens, type Usage, usageIn } from "../usage.js";
 import type { Fields } from "../wire.js";
@@ -16,6 +17,19 @@ import {
 import { Queue } from "./queue.js";
 
 const NO_USAGE: Usage = { modelCalls: 0, inputTokens: 0, outputTokens: 0 };
+
+const meters = new WeakMap<RunningTask, Meter>();
+const meteredCalls = newContext<{ isOpen: boolean }>();
+
+/** What a call has used, and the name of the model in its response. @internal */
+export interface Bill extends Tokens {
+  model?: string;
+}
+
+/** Whether the caller works for a model call that is counted already. @internal */
+export function isMetered(): boolean {
+  return meteredCalls.getStore()?.isOpen ?? false;
+}
 
 /** All agents of the run share it, so it also knows the calls inside a tool, which the broker gets only later. @internal */
 export class Meter {
@@ -34,21 +48,43 @@ export class Meter {
     this.#shared = sharedIn(task.message.headers);
   }
 
-  /** `endCall` must follow, unless this throws. */
-  beginCall(budget: Budget): Promise<void> {
-    return this.#claims.run(async () => {
+  static of(task: RunningTask): Meter {
+    const meter = meters.get(task) ?? new Meter(task, new KeyedSteps(task));
+    meters.set(task, meter);
+    return meter;
+  }
+
+  /**
+   * Inside a step: call a model if the budget permits it. After `onBilled`, the call counts even if
+   * it fails.
+   */
+  async call<T>(
+    model: string,
+    budget: Budget,
+    request: (onBilled: (bill: Bill) => void) => Promise<T>,
+  ): Promise<T> {
+    await this.#claims.run(async () => {
       if (this.#isLimited(budget)) await this.#check(budget);
       this.#runningCalls++;
     });
+    const call: { isOpen: boolean; bill?: Bill } = { isOpen: true };
+    const onBilled = (bill: Bill) => {
+      call.bill = { ...call.bill, ...bill };
+    };
+    try {
+      return await meteredCalls.run(call, () => request(onBilled));
+    } finally {
+      call.isOpen = false;
+      this.#runningCalls--;
+      if (call.bill) this.#add(model, call.bill);
+    }
   }
 
-  /** End a model call. Without `billed`, the provider has refused the call. */
-  endCall(billed?: Tokens): void {
-    this.#runningCalls--;
-    if (!billed) return;
+  #add(requested: string, { model = requested, ...billed }: Bill): void {
     this.#billed.modelCalls++;
     this.#billed.inputTokens += billed.inputTokens ?? 0;
     this.#billed.outputTokens += billed.outputTokens ?? 0;
+    this.task.countModelCall(model, billed);
   }
 
   /** The rest, for any agent, and the budgets that adapters share with parallel subtasks. */

@@ -4,15 +4,30 @@ import { TaskFailed } from "../errors.js";
 import { LABEL_CHARS_MAX, pieces } from "../labels.js";
 import type { RunningTask } from "../running-task.js";
 import { newId } from "../sealing.js";
-import type { ToolCall } from "./agent-run.js";
 
 const VALUE_BYTES_MAX = 32 * 1024; // as JSON; with these, a part is below its limit, also when it is sealed
 const QUESTION_BYTES_MAX = 44_000; // so much fits into an event, also with a seal
 const CUT_CHARS = [Infinity, 16_000, 4000, 1000]; // for the texts in a larger question
 const PREVIEW_CHARS = 4000;
+const NAME_CHARS_MAX = 60;
 // Characters that a person does not see.
 const HIDDEN =
   /[\u007f-\u009f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb\u{e0000}-\u{e007f}]/gu;
+
+/** The text that tells the model of a refusal. @internal */
+export const REFUSAL = "The user has refused this call.";
+
+/** @internal */
+export interface ToolCall {
+  toolName: string;
+  toolCallId: string;
+  input: unknown;
+}
+
+/** The name of a tool in the name of a row. @internal */
+export function shortName(toolName: string): string {
+  return toolName.slice(0, NAME_CHARS_MAX);
+}
 
 /** Emits the tokens of one response. @internal */
 export type EmitTokens = (type: "text" | "reasoning", tokens: string) => void;
@@ -21,7 +36,7 @@ export type EmitTokens = (type: "text" | "reasoning", tokens: string) => void;
 export class AgentOutput {
   constructor(
     private readonly task: RunningTask,
-    readonly source: string,
+    readonly source?: string,
   ) {}
 
   response(): EmitTokens {
@@ -80,8 +95,14 @@ export function questionAbout(verb: "approve" | "call", { toolName, input }: Too
 }
 
 function preview(value: unknown): unknown {
-  const json =
-    JSON.stringify(value, (_, each) => (typeof each === "bigint" ? String(each) : each)) ?? "null";
+  let json: string;
+  try {
+    json =
+      JSON.stringify(value, (_, each) => (typeof each === "bigint" ? String(each) : each)) ??
+      "null";
+  } catch {
+    return null; // the value contains itself
+  }
   return sizeBytes(json) <= VALUE_BYTES_MAX
     ? JSON.parse(json)
     : cut(typeof value === "string" ? value : json, PREVIEW_CHARS);

@@ -2,7 +2,8 @@
 
 import type { Fields } from "../wire.js";
 
-const REFUSED_STATUSES = [400, 404, 413, 422]; // of HTTP: the request is too long or not valid, or the model does not exist
+/** Of HTTP: the request is too long or not valid, or the model does not exist. @internal */
+export const REFUSED_STATUSES = [400, 404, 413, 422];
 const RETRY_AFTER_MS_MAX = 86_400_000; // daily quotas are the longest usual ones
 
 /** Whether the provider would refuse the same request again. @internal */
@@ -13,6 +14,13 @@ export function isRefusal(failure: unknown): boolean {
 /** Whether the provider has accepted the request, although its response is unusable. @internal */
 export function isBilled(failure: unknown): boolean {
   return withCauses(failure).some((each) => each.statusCode === 200);
+}
+
+/** Whether this error is `cause`, or names it or its HTTP status at any depth. @internal */
+export function reports(failure: unknown, cause: unknown, status?: number): boolean {
+  return withCauses(failure).some(
+    (each) => each === cause || (status && (each.status ?? each.statusCode) === status),
+  );
 }
 
 /** How long the provider wants to be left alone; 0 if it has not said so. @internal */
