@@ -32,12 +32,12 @@ async def set_(
         ),
     ] = None,
     event: Annotated[
-        list[str] | None,
+        tuple[str, ...],
         option(
             metavar="TYPE",
             help="mailbox.work_waiting (the default) or task.question_asked. Repeat it for both.",
         ),
-    ] = None,
+    ] = (),
     console_url: Annotated[
         str | None,
         option(metavar="URL", help="Where people reach the console, for the links to questions."),
@@ -54,7 +54,7 @@ async def set_(
     async with session.open(address) as client:
         reply = await client.command("WEBHOOK.SET", address, fields=fields)
     webhook = reply["webhook"]
-    if "events" not in webhook and set(event or ()) - {_WORK_WAITING}:
+    if "events" not in webhook and set(event) - {_WORK_WAITING}:
         reason = "the broker has an earlier release: it has set the webhook only for waiting work"
         raise error("UNAVAILABLE", reason=reason)
     output.result(webhook, webhook["secret"], as_json=session.json)
