@@ -242,6 +242,12 @@ class AuditLog:
         event = self._request.event if self._request is not None else None
         return event.actor if event is not None else None
 
+    def note_answer(self) -> None:
+        """Tell the SEND that is being processed from other messages to its task."""
+        event = self._request.event if self._request is not None else None
+        if event is not None and event.command == "MSG.SEND":
+            event.detail = "; ".join(filter(None, ("answer", event.detail)))
+
     def add_transfer(self, mailbox: Mailbox, transfer: Transfer) -> None:
         """Add the event for a message that another mailbox, or the broker itself, has caused."""
         event = AuditEvent(

@@ -8,6 +8,7 @@ from decimal import Decimal
 import pytest
 
 import mq9
+from mq9.cli.tasks.task_show import question_text
 from mq9.cli.tasks.task_values import answer_value
 from tests.cli.conftest import Cli, Result
 from tests.support.server import ServerProcess
@@ -25,6 +26,22 @@ from tests.support.server import ServerProcess
 def test_words_fit_an_optional_type(kind: str, words: bytes, value: object) -> None:
     question = mq9.Question(id=".3", schema={"anyOf": [{"type": kind}, {"type": "null"}]})
     assert answer_value(words, None, question) == value
+
+
+def test_question_shows_its_invisible_characters() -> None:
+    question = mq9.Question(id=".3", value={"to": "DE\u200b12\U000e0041"})
+    assert question_text(question) == '{"to": "DE[U+200B]12[U+E0041]"}'
+
+
+@pytest.mark.slow
+def test_webhook_takes_events(cli: Cli, box: str) -> None:
+    events = ["mailbox.work_waiting", "task.question_asked"]
+    command = ("webhook", "set", box, "https://chat.invalid", "--json")
+    console = ("--console-url", "https://mq9.invalid")
+    assert cli.ok(*command, *console, "--event", events[1]).json["events"] == events[1:]
+    both = [f"--event={each}" for each in events]
+    assert cli.ok(*command, *console, *both).json["events"] == events
+    cli.ok("webhook", "rm", box)
 
 
 async def _refund(_order: str, task: mq9.RunningTask) -> None:
@@ -53,8 +70,9 @@ async def test_show_has_the_refusal_the_claim_and_the_approvers(
         shown = (await run("show", task.id.replace(box.partition("~")[0], box))).out
         assert "Refund 19.90?" in shown
         assert "(only for group:finance)" in shown
-        # The summary has the record of the task, and the timeline that of the step.
-        assert shown.count("who claims to answer for Zoë") == 2
+        # The summary has the record of the task, and the timeline has it at the event and the step.
+        assert shown.count("who claims to answer for Zoë") == 3
+        assert "who claims to answer for Zoë  19.90" in shown
         assert "only these may answer" in (await run("answer", task.id, "yes")).err
         await task.cancel()
         assert (await anext(questions, None)) is None

@@ -5,6 +5,7 @@ Each of the two has its own limit, so that many subtasks cannot displace the tas
 
 from __future__ import annotations
 
+from heapq import merge
 from operator import attrgetter
 from typing import Final
 
@@ -31,10 +32,14 @@ def put_answer(mailbox: Mailbox, task: Task, answered: AnswerRecord) -> None:
 
 
 def read_answers(mailbox: Mailbox, task: bytes) -> list[AnswerRecord]:
-    """Return the durable records of a task and its descendants, the oldest first."""
+    """Return the durable records of a task and its descendants, in the order of the questions.
+
+    That is not always the order of their times, because a message can precede its question.
+    """
     start = task_key(mailbox.id, task, TaskRow.ANSWER)
     stop = task_key(mailbox.id, task, TaskRow.DESCENDANT_ANSWER + 1)
     limit = 2 * TASK_ANSWERS_MAX
     rows = mailbox.backend.store.scan(Table.TASK, start, stop, limit, FETCH_BYTES_MAX)
     records = [_records.decode(verified_payload(key, row)) for key, row in rows]
-    return sorted(records, key=attrgetter("time_ms"))
+    own = [each for each in records if not each.node]
+    return list(merge(own, records[len(own) :], key=attrgetter("time_ms")))

@@ -505,6 +505,8 @@ class Tasks:
                 put_answer(mailbox, task, sender)
             else:
                 record.note_early_message(msg_id, sender)
+        if is_answer and (audit := self._writer.mailboxes.audit) is not None:
+            audit.note_answer()
         record.add_message(tier, msg_id, if_generation)
         ends_asking = is_answer and record.state in ASKING
         if ends_asking and self._writer.mailboxes.owner.feature_level >= STEPS:
@@ -928,6 +930,7 @@ class Tasks:
         self._wait_or_report(mailbox, task, update)
         if record.early_messages and (answered := record.take_early_answer()) is not None:
             put_answer(mailbox, task, answered)
+            self._audit_answer(mailbox, task, record.early_answer_id, "earlier message")
             self.store.stage(mailbox, task, None)
         if record.held_key is not None and task.current and record.continued is None:
             advance_waiting_message(mailbox, task)
@@ -1245,10 +1248,15 @@ class Tasks:
         with mailbox.backend.commit.atomic():
             self._writer.accept(mailbox, admit(self._writer.mailboxes, answer))
             self.add_message(mailbox, task, options.tier, mailbox.last_id, sender=sender)
-            if (audit := self._writer.mailboxes.audit) is not None:
-                event = AuditEvent(NO_ACTOR, "TASK.ANSWER", name_of(mailbox), detail="default")
-                event.set_task(task.id)
-                audit.add_for(mailbox, event)
+            self._audit_answer(mailbox, task, mailbox.last_id, "default")
+
+    def _audit_answer(self, mailbox: Mailbox, task: Task, msg_id: int, detail: str) -> None:
+        """Add the audit event for a message that becomes an answer without a request."""
+        if (audit := self._writer.mailboxes.audit) is not None:
+            event = AuditEvent(NO_ACTOR, "TASK.ANSWER", name_of(mailbox), detail=detail)
+            event.set_task(task.id)
+            event.set_ids((msg_id,))
+            audit.add_for(mailbox, event)
 
 
 def _lease_for_other_group(

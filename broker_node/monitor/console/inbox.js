@@ -16,7 +16,8 @@ export function inbox(context) {
   const read = async () => {
     const tasks = await findAnswerable({}, TASKS_MAX + 1);
     const shown = tasks.slice(0, TASKS_MAX).sort((one, other) => one.updated_ms - other.updated_ms);
-    const items = shown.flatMap((task) => task.questions.map((each) => itemOf(task, each)));
+    const found = shown.flatMap((task) => task.questions.map((each) => itemOf(task, each)));
+    const items = [...byAsker(found).values()]; // each ancestor of a subtask can have its question
     const isCut = tasks.length > TASKS_MAX || tasks.some((each) => each.more_questions);
     const text = isCut
       ? `These are ${count(items.length)} of your open questions. The others follow as you answer.`
@@ -65,6 +66,10 @@ function itemOf(task, question) {
   return { task, question: { ...question, task: task.task, reason } };
 }
 
+/** A task or subtask has one open question at a time. */
+const byAsker = (items) =>
+  new Map(items.map((each) => [each.question.node || each.task.task, each]));
+
 const taskLink = ({ mail_address: address, task }, kind = "") =>
   link("See the task", ["task", address, task], kind);
 
@@ -100,10 +105,10 @@ async function follow(title, read, { refresh, isShown }) {
 /** A list in which a question keeps its place. New ones are added at the end. */
 class Cards {
   element = h("div.cards");
-  #places = new Map(); // by task and node: a task or subtask has one open question at a time
+  #places = new Map(); // by the keys of `byAsker`
 
   update(items) {
-    const open = new Map(items.map((each) => [`${each.task.task} ${each.question.node}`, each]));
+    const open = byAsker(items);
     for (const [key, place] of this.#places) if (!open.has(key)) this.#close(key, place);
     for (const [key, item] of open) {
       if (!this.#places.has(key)) {

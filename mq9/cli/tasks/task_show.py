@@ -30,7 +30,15 @@ from mq9.cli.tasks.task_steps import (
     span_text,
     usage_text,
 )
-from mq9.cli.tasks.task_values import TaskId, as_builtins, as_text, event_text, one_line, task_of
+from mq9.cli.tasks.task_values import (
+    TaskId,
+    as_builtins,
+    as_text,
+    event_text,
+    one_line,
+    task_of,
+    with_codes,
+)
 from mq9.errors import Mq9Error
 from mq9.protocol.routing import Routing
 from mq9.protocol.schema_fields import SchemaField, fields_in, list_at, resolved
@@ -120,7 +128,7 @@ async def show(
         output.line("")
         output.table(("AGENT", "STATE", "TIME", "TASK", "REASON"), _tree_rows(tree, tree[0], 0))
     output.line("")
-    _print_timeline(events, steps, is_complete=all_)
+    _print_timeline(events, steps, details.get("answers", ()), is_complete=all_)
     if repairs:
         output.line("")
     for line in repairs:
@@ -145,10 +153,19 @@ def _details(reply: dict[str, Any], status: TaskStatus) -> dict[str, Any]:
 
 
 def _print_timeline(
-    events: Sequence[TaskEvent], steps: Sequence[Step], *, is_complete: bool
+    events: Sequence[TaskEvent],
+    steps: Sequence[Step],
+    answers: Sequence[dict[str, Any]],
+    *,
+    is_complete: bool,
 ) -> None:
     texts = StepLines(is_complete=is_complete)
-    of_events = [(place_of_event(each), event_text(each)) for each in events]
+    # Without steps, only the event says what a person has answered, and to which question.
+    authors = {each["generation"]: _author_text(each) for each in answers if "node" not in each}
+    of_events = [
+        (place_of_event(each), event_text(each, authors.get(each.generation, "")))
+        for each in events
+    ]
     of_steps = [(place_of_step(each), texts.line(each)) for each in steps]
     lines = [line for _, line in merge(of_events, of_steps, key=itemgetter(0))]
     hidden = len(lines) - FIRST_LINES - LAST_LINES
@@ -178,7 +195,7 @@ def questions_in(tree: Sequence[TaskNode]) -> list[Question]:
 
 def question_text(question: Question) -> str:
     """Format a question with its possible answers, its deadline, its approvers and a refusal."""
-    text = one_line(question.value)
+    text = with_codes(one_line(question.value))
     fields = "; ".join(_field_text(each, question.schema) for each in fields_in(question.schema))
     answers = " | ".join(map(one_line, question.choices)) or fields
     # A schema without fields of its own, such as that of a list or a union, is shown as it is.
@@ -196,14 +213,18 @@ def question_text(question: Question) -> str:
 
 def _answer_text(record: dict[str, Any]) -> str:
     """Format an item of `answers` in the reply to TASK.GET."""
-    from mq9 import Answered  # noqa: PLC0415  # --help does not need it
-
-    answered = msgspec.convert(record, Answered)
-    text = f"{output.time_text(answered.time_ms / 1000)} {answered_text(answered)}"
-    if "token_of" in record:
-        text += f", with a task token of {one_line(record['token_of'])}"
+    text = f"{output.time_text(record['time_ms'] / 1000)} {_author_text(record)}"
     if "node" in record:
         text += f", to the subtask {one_line(record.get('agent') or record['node'])}"
+    return text
+
+
+def _author_text(record: dict[str, Any]) -> str:
+    from mq9 import Answered  # noqa: PLC0415  # --help does not need it
+
+    text = answered_text(msgspec.convert(record, Answered))
+    if "token_of" in record:
+        text += f", with a task token of {one_line(record['token_of'])}"
     return text
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import unicodedata
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -66,6 +67,13 @@ def one_line(value: object) -> str:
     return " ".join(as_text(value).split())
 
 
+def with_codes(text: str) -> str:
+    """Return the text with codes for invisible characters, so that a person sees all of it."""
+    return "".join(
+        each if unicodedata.category(each) != "Cf" else f"[U+{ord(each):04X}]" for each in text
+    )
+
+
 def printable(result: object) -> object:
     """Return the result of a task, or a remark instead of the bytes of a file."""
     if isinstance(result, bytes):
@@ -75,10 +83,10 @@ def printable(result: object) -> object:
     return as_builtins(result)
 
 
-def event_text(event: TaskEvent) -> str:
+def event_text(event: TaskEvent, author: str = "") -> str:
     """Format an event. Continuation lines are indented, so a value cannot imitate another event."""
     value = "" if event.value is None else as_text(event.value)
-    columns = (output.time_text(event.time_ms / 1000), event.state, value, event.reason)
+    columns = (output.time_text(event.time_ms / 1000), event.state, author, value, event.reason)
     return "  ".join(filter(None, columns)).replace("\n", "\n  ")
 
 

@@ -187,6 +187,25 @@ def test_audit_log_of_root_and_subtask_has_each_attempt() -> None:
         assert audited(desk, root) == [refused, accepted, refused, refused, ("", "", "ok")]
 
 
+def test_records_and_audit_log_tell_an_approval_from_an_earlier_message() -> None:
+    with AuditedMailboxes(audit_retention_s=3600) as desk:
+        run = desk.start()
+        good(send(desk.client("eve"), b"true", task=run["task"]))
+        good(desk.ask(run, approvers=["boss"]))
+        desk.host.advance(1)
+        by_send(desk, "boss", run, run)
+        good(desk.ask(desk.take()))
+        assert users(desk, run) == ["boss", "eve"]
+        desk.host.advance(2)
+        desk.grant("boss may receive $audit")
+        events = good(desk.boss.command("AUDIT.READ.0", {"offset": 0}))["events"]
+        messages = [each for each in events if each["command"] in ("TASK.ANSWER", "MSG.SEND")]
+        early, approval, taken = messages[-3:]
+        assert (early["user"], early.get("detail")) == ("eve", None)
+        assert (approval["user"], approval["detail"]) == ("boss", "answer")
+        assert (taken["detail"], taken["msg_ids"]) == ("earlier message", early["msg_ids"])
+
+
 def test_root_names_who_has_answered_a_descendant(desk: TaskMailboxes) -> None:
     root = desk.start()
     grandchild = desk.child(desk.child(root), "other")
