@@ -66,7 +66,7 @@ ORDER = {
     "due": "2027-01-04T09:30:00+01:00",
     "items": [],
 }
-CART_LANGUAGES = ("python", "js")  # their peers have the kind `cart`
+CART_LANGUAGES = ("python", "js", "java", "csharp")  # their peers have the kind `cart`
 TAGS = [f"tag{number}" for number in range(9)]
 PAYMENTS = ({"kind": "card", "digits": "4242"}, {"kind": "wallet", "owner": "Ana"})
 CART: dict[str, Any] = {"tags": TAGS[::-1], "payment": PAYMENTS[0]}
