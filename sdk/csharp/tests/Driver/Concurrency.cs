@@ -1,7 +1,6 @@
 using System.Collections.Concurrent;
 using System.Net;
 using Mq9.Inspection;
-using Mq9.Runs;
 using Mq9.Testing;
 using static Mq9.Tests.Habits;
 
