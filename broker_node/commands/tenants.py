@@ -52,7 +52,7 @@ _DELIVERED: Final = (*_HEADERS, "mq9-to", "mq9-dead-letter-from", _CONTEXT)
 _RECIPIENTS: Final = re.compile(r'(?<=[0-9],"to":")[^"]*+')
 _MESSAGES: Final = b'{"error":"","messages":['  # The beginning of a reply to FETCH or QUERY.
 _is_not_found: Final = re.compile(
-    rb'\{"error":"(?:[^"\\]|\\.)++","code":"(?:OBJECT|MAILBOX)_NOT_FOUND"'
+    rb'\{"error":"(?>[^"\\]|\\.)++","code":"(?:OBJECT|MAILBOX)_NOT_FOUND"'
 ).match
 # These subjects get no prefix. The first two name a partition, and the broker wrote the last one.
 _FULL_ALREADY: Final = ("AUDIT.READ", "TENANT.STATE", "MSG.DONE")

@@ -31,14 +31,14 @@ _EFFECTS: Final = ("may", "never")
 _COMMENT: Final = re.compile(r"\s#")
 # The quotes must end a word or an element of a list, because other words can contain quotes too.
 _QUOTED_GROUP: Final = r'group:"[^"]++"(?![^\s,])'
-_WORD: Final = rf"(?:{_QUOTED_GROUP}|\S)++"
+_WORD: Final = rf"(?>{_QUOTED_GROUP}|\S)++"
 # The beginning of each kind of line in which `#` is no comment.
 _VALUES: Final = {
-    "grant": re.compile(rf"{_WORD}\s+\S+\s+[^\s,]++(?:\s*+,\s*+[^\s,]++)*+\s+\S++"),
+    "grant": re.compile(rf"{_WORD}\s+\S+\s+[^\s,]++(?>\s*+,\s*+[^\s,]++)*+\s+\S++"),
     "limit": re.compile(rf"limit\s+(?:{_QUOTED_GROUP})?"),
     "check": re.compile(r"check\s+\S++"),
     "pattern": re.compile(r"pattern\s+\S+\s+\S++"),
-    "trust": re.compile(r'trust\s+\S+\s+\{(?:"(?:\\.|[^"\\])*+"|[^"#])*+'),
+    "trust": re.compile(r'trust\s+\S+\s+\{(?>"(?>\\.|[^"\\])*+"|[^"#])*+'),
     "require": re.compile(r"require\s+\S++"),
 }
 _DISTINGUISHED_NAME: Final = re.compile(r"user\s+\S+(?:\s+groups=\S+)?\s+certificate=[A-Za-z]+ *=")

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _SIGNER: Final = r"[\w.@-]{1,64}"
 _TRUST: Final = re.compile(rf"trust ({_SIGNER}) (\{{.*\}}|\S+)(?: from ?= ?(.+))?")
 _REQUIRE: Final = re.compile(r"require (?:\$agents\.)?(\S+) signed(?: by (.+))?")
-_DID_WEB: Final = re.compile(r"did:web:([A-Za-z0-9.-]+(?:%3[Aa][0-9]+)?)((?::[\w.%-]+)*+)")
+_DID_WEB: Final = re.compile(r"did:web:([A-Za-z0-9.-]+(?:%3[Aa][0-9]+)?)((?>:[\w.%-]+)*+)")
 _NEGATIONS: Final = ("not", "never", "except", "but", "without", "unless")
 _OTHER_COMMENTS: Final = ("//", "/*", ";", "--", "(")
 

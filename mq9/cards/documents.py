@@ -32,7 +32,7 @@ ENDINGS: Final = (
 _LINES: Final = (".jsonl", ".ndjson")
 _MARKDOWN: Final = (".md", ".markdown")
 _FENCE: Final = "---"
-_STRING: Final = r'("(?:[^"\\\n]|\\.)*+"?)'
+_STRING: Final = r'("(?>[^"\\\n]|\\.)*+"?)'
 _COMMENT: Final = re.compile(rf"(?s){_STRING}|//[^\r\n]*|/\*.*?(?:\*/|\Z)")
 _LAST_COMMA: Final = re.compile(rf"{_STRING}|,(?=\s*+[\]}}])")
 _match_code_fence: Final = re.compile(r"\s*(`{3,}|~{3,})(.*)").match

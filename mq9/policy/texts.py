@@ -32,7 +32,7 @@ _has_form_field: Final = re.compile(rb"=[\w.-]{1,64}+\+").search
 _CUT_ESCAPE: Final = re.compile(r"\\(?:u[0-9a-fA-F]{0,3})?\Z")
 _ESCAPE_CHARS: Final = len(r"\u0000")
 # the second group: it is the name of a field
-_STRING: Final = re.compile(r'"([^"\\]*+(?:\\.[^"\\]*+)*+)"?(\s*+:)?')
+_STRING: Final = re.compile(r'"([^"\\]*+(?>\\.[^"\\]*+)*+)"?(\s*+:)?')
 _STRINGS_MAX: Final = 1000  # that are read for the model; each takes a microsecond
 _has_words: Final = re.compile(r"[^\W\d_]{2}").search
 _NAME_WORDS_MAX: Final = 4  # A longer name of a field is a sentence.

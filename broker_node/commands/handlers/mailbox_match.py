@@ -24,7 +24,7 @@ from mq9.protocol.replies import success
 from mq9.protocol.requests import decode
 
 _TOKEN: Final = rb"(?:\*|[^\x00-\x20.*>~@$]++)"
-_is_pattern: Final = re.compile(rb"(?:%b\.)*+(?:%b|>)" % (_TOKEN, _TOKEN)).fullmatch
+_is_pattern: Final = re.compile(rb"(?>%b\.)*+(?:%b|>)" % (_TOKEN, _TOKEN)).fullmatch
 
 
 class MatchRequest(msgspec.Struct):

@@ -50,7 +50,7 @@ _NO_REASON: Final = "(no reason)"  # Clients omit an empty filter, which would s
 _TIME_MIN_MS: Final = 10**12  # The year 2001. A smaller number is probably meant as a duration.
 # A status code with its label, such as "HTTP 503" or "errno=2".
 _STATUS: Final = r"[a-z_]{0,32}(?:http(?:/[\d.]{1,3})?|status|code|errno|error)\W{1,3}\d{1,3}\b"
-_WORDS: Final = re.compile(rf"(?i)({_STATUS})|[\w@-]++(?:\.[\w@-]++)*+")
+_WORDS: Final = re.compile(rf"(?i)({_STATUS})|[\w@-]++(?>\.[\w@-]++)*+")
 _is_variable: Final = re.compile(r"[\d@]").search
 
 # A position, and the id of a task that may match. The id is empty if the row cannot match.

@@ -35,7 +35,7 @@ from mq9.protocol.address import hide_owner_tokens
 _REST_CHARS: Final = 72  # the space for the other words of a `trust` line
 # A block without its end is a corrupt key, and not an explanation.
 _KEY_IN_TEXT: Final = re.compile(
-    r"-----BEGIN (?s:(?!-----BEGIN |-----END ).)*+(?:-----END [A-Z0-9 ]*-----)?|^(?:ssh-|ecdsa-|did:key:|\{).*",
+    r"-----BEGIN (?>(?!-----BEGIN |-----END )(?s:.))*+(?:-----END [A-Z0-9 ]*-----)?|^(?:ssh-|ecdsa-|did:key:|\{).*",
     re.MULTILINE,
 )
 

@@ -63,7 +63,7 @@ Payload = Any  # bytes, text, or a value that JSON can represent: see values.py
 # A subject is one line of tokens. The excluded characters would change its meaning, or that of the
 # whole line.
 _match_tokens: Final = re.compile(
-    r"[^\s*>.\x00-\x1f\x7f]++(?:\.[^\s*>.\x00-\x1f\x7f]++)*+"
+    r"[^\s*>.\x00-\x1f\x7f]++(?>\.[^\s*>.\x00-\x1f\x7f]++)*+"
 ).fullmatch
 _UNSAFE_HEADER: Final = re.compile(r"[\r\n\x00]")
 _HEADER_NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")

@@ -18,7 +18,7 @@ SECRET_OPTIONS: Final = ("token", "password", "credentials", "tls_key", "keyfile
 _has_scheme: Final = re.compile(r"(?i)mq9s?://").search
 # hosts and namespace
 _is_place: Final = re.compile(
-    r"(?:(?:[\w.-]++|\[[\w:.%]+\])(?::\d{1,5})?+,?)*(?:/[\w-]*)?"
+    r"(?:(?:[\w.-]++|\[[\w:.%]+\])(?>:\d{1,5})?+,?)*(?:/[\w-]*)?"
 ).fullmatch
 _is_public_option: Final = re.compile(
     r"(?:\w+_s|priorities|announced_servers|tls_ca|tls_cert|tls_hostname)=[\w./-]*"

@@ -41,7 +41,7 @@ UNAVAILABLE: Final = -32004
 TRANSPORT: Final = -32005
 
 _DEFAULT: Final = "default"  # the organisation and the unit of an SDK without settings
-_is_place: Final = re.compile(rb"(?:(?:[\w-]|//)++\.){2}(?:[\w-]|//)++").fullmatch
+_is_place: Final = re.compile(rb"(?:(?>[\w-]|//)++\.){2}(?>[\w-]|//)++").fullmatch
 _LINES: Final = re.compile(rb"\r\n((?:mqtt|a2a)-[a-z-]++): ([^\r\n]*)", re.IGNORECASE)
 
 
