@@ -13,12 +13,10 @@ from __future__ import annotations
 
 import re
 import string
-import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
 from enum import IntEnum
-from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
 from mq9.access.lines import Line, lines_of_kind, words_of
@@ -345,11 +343,7 @@ class Checks:
         self.quarantines = frozenset(check.into for check in self._checks.values() if check.into)
         self.guards = frozenset(check.guard.name for check in self._checks.values() if check.guard)
         self.names: ClusterNames | None = None  # the broker sets it before the first message
-        # The line that decides for a mailbox, or None. The weak reference avoids a cycle, in which
-        # a replaced policy would stay with its cache.
-        self.line_for: Callable[[bytes], Check | None] = lru_cache(_ADDRESSES_CACHED)(
-            partial(Checks._line_for, weakref.proxy(self))
-        )
+        self._lines_by_address: dict[bytes, Check | None] = {}
 
     def __bool__(self) -> bool:
         return bool(self._checks)
@@ -391,6 +385,14 @@ class Checks:
         return [
             each for each in dict.fromkeys([check, *(own if is_any else ())]) if each is not None
         ]
+
+    def line_for(self, address: bytes) -> Check | None:
+        """Return the line that decides for a mailbox, or None."""
+        if address not in self._lines_by_address:
+            if len(self._lines_by_address) >= _ADDRESSES_CACHED:
+                self._lines_by_address.clear()
+            self._lines_by_address[address] = self._line_for(address)
+        return self._lines_by_address[address]
 
     def _line_for(self, address: bytes) -> Check | None:
         # a line for its cluster, else as if it were in this one

@@ -74,8 +74,9 @@ NOT_RUN: Final = {
         "security: Telemetry",
         "upgrading",
         "upgrading: Steps by release",
-        "upgrading: From 0.9",
+        "upgrading: From 0.10",
         "upgrading: Working with older releases",
+        "upgrading: Release 0.10",
         "upgrading: Release 0.9",
         "upgrading: Release 0.8",
         "upgrading: Release 0.7",
@@ -85,6 +86,7 @@ NOT_RUN: Final = {
     "It begins with another deployment or release than the aged cluster has.": (
         "cluster",
         "upgrading: A single server",
+        "upgrading: From 0.9",
         "upgrading: From 0.8",
         "upgrading: From 0.7",
         "upgrading: From 0.6",

@@ -196,7 +196,9 @@ def test_answers_have_the_type_of_their_question() -> None:
         (b"5", None, ["5"], "", "5"),
     ):
         assert repr(
-            answer_value(words, kind, SimpleNamespace(id=".3", choices=choices, type=wanted))
+            answer_value(
+                words, kind, SimpleNamespace(id=".3", choices=choices, type=wanted, schema=None)
+            )
         ) == repr(value)
 
 

@@ -55,7 +55,11 @@ def handle(request: Request) -> None:
 
     A page can be empty although more follow.
     """
-    body = decode(_decoder, request.payload)
+    try:
+        body = decode(_decoder, request.payload)
+    except Mq9Error:
+        check_search(request)  # A client without the right to search learns that first.
+        raise
     if body.answerable:
         check_answerable(request, body)
     else:
