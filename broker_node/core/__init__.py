@@ -19,7 +19,6 @@ from broker_node.access.guards import GuardTicket
 from broker_node.access.operator_logins import identity_for_relay
 from broker_node.access.searches import SearchTicket
 from broker_node.access.stops import Activity
-from broker_node.base.back_references import release_parts
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.coroutines import ExpectedError, Runner, gather, spawn, wait
 from broker_node.base.cron import Cron, parse_cron, parse_zone
@@ -362,7 +361,6 @@ __all__ = [  # noqa: RUF022  # by topic
     "LoopHooks",
     "RUN_MAX",
     "Runner",
-    "release_parts",
     "Scan",
     "ScanQueue",
     "StepQueue",

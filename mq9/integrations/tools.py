@@ -38,6 +38,7 @@ from mq9.errors import Forbidden, Mq9Error, NotFound, RequestError, UnavailableE
 from mq9.integrations.answers import answer_in, send_answer
 from mq9.integrations.inbox import Inbox, UnreadCount
 from mq9.protocol.address import public_address
+from mq9.protocol.agent_status import status_text
 from mq9.protocol.reason import short_reason
 
 log = logging.getLogger("mq9.integrations")
@@ -55,8 +56,8 @@ SETTLE_S: Final = 1.0
 # between two counts of the unread messages, also if the broker reports no new one
 LOOK_S: Final = 5.0
 REMIND_S: Final = (30.0, 120.0, 600.0)  # pauses before reminders; each may cost the model a turn
-# the codes of a task that is `working` without a worker
-_WAITS: Final = ("sleep", "signal", "children", "paused")
+# the codes of a task that waits for something other than a free worker
+_WAITS: Final = ("sleep", "signal", "children", "paused", "delivery_paused", "agent_gone")
 SENDER: Final = "reply-to"  # the header with the address of the sender
 
 # Characters that a person does not see, but that control a terminal, or that a model reads as text.
@@ -292,7 +293,7 @@ class AgentTools:
 
         Example: {"need": "translate a contract into German"}
         """
-        agents = await self._client.agent_discover(need or None, limit=AGENTS_MAX + 1)
+        agents = await self._client.agent_discover(need or None, limit=AGENTS_MAX + 1, pauses=True)
         found = [
             {
                 "address": shown(agent["mailbox"], SUMMARY_CHARS_MAX),
@@ -300,7 +301,7 @@ class AgentTools:
                 "description": shown(
                     agent.get("description") or agent.get("payload") or "", SUMMARY_CHARS_MAX
                 ),
-                "status": shown(agent.get("status", ""), SUMMARY_CHARS_MAX),
+                "status": shown(status_text(agent), SUMMARY_CHARS_MAX),
             }
             for agent in agents
             if agent.get("mailbox") not in (None, self.address)
@@ -482,7 +483,16 @@ class AgentTools:
         await resolve(client, to)
         # An older broker, which knows no names, calls every text an address.
         is_address = " " not in to and to in client.names.addresses
-        return is_address or to in client.own_mailboxes
+        return is_address or to in client.own_mailboxes or await self._is_listed(to)
+
+    async def _is_listed(self, name: str) -> bool:
+        """Return whether the user finds this agent, although it may have no right for its mailbox."""
+        fields = {"name": name, "status": ["any", "stopped"]}
+        try:
+            reply = await self._client.command("AGENT.DISCOVER", fields=fields)
+        except (Forbidden, RequestError):
+            return False
+        return any(agent["name"] == name for agent in reply["agents"])
 
     async def _follow(self, task: Task, wait_s: float, answered: str = "") -> dict[str, Any]:
         """Wait for a task, and return its state for the model.
@@ -635,14 +645,18 @@ async def _outcome(task: Task, event: TaskEvent) -> dict[str, str]:
             else status.result
         )
         return fields if result is None else fields | {"result": shown(result)}
-    fields |= (
-        {"waiting": shown(status.waiting, SUMMARY_CHARS_MAX)}
-        if status.waiting_code in _WAITS
-        else {}
-    )
+    if status.waiting_code in _WAITS or (
+        status.waiting_code == "no_worker" and await _has_successor(task)
+    ):
+        fields["waiting"] = shown(status.waiting, SUMMARY_CHARS_MAX)
     if event.value is not None and event.state != "submitted":
         fields["question" if event.state in ASKING else "progress"] = shown(event.value)
     return fields
+
+
+async def _has_successor(task: Task) -> bool:
+    """Return whether the task waits for an agent that another one has replaced."""
+    return "successor" in (await task.reader.get(limit=0, why=True)).get("waiting", {})
 
 
 def _text(message: Message) -> str:

@@ -47,3 +47,18 @@ async def test_existing_address_is_never_routed(server: ServerProcess) -> None:
             assert ("nothing is routed" in dry["routing"]) == (to in addresses)
             asked = json.loads(await lead.call("ask_agent", call | {"route": zeros}))
             assert asked["task"].partition("/")[0] == public_address(address)
+
+
+@pytest.mark.server(embedding="none")
+async def test_model_learns_of_a_pause_and_a_successor(server: ServerProcess) -> None:
+    async with mq9.connect(server.url, timeout_s=60) as client, AgentTools(client, "lead") as lead:
+        async with client.agent("refunds", "Pays back"):
+            await client.command("MAILBOX.PAUSE", "refunds", fields={"reason": "incident"})
+            [found] = (await lead.find_agents())["agents"]
+            assert found["status"] == "online, paused"
+            asked = await lead.ask_agent("refunds", "Begin", wait_s=0)
+            assert "incident" in asked["waiting"]
+            await client.command("MAILBOX.RESUME", "refunds", fields={})
+        await client.agent_exclude("refunds", successor="payments")
+        asked = await lead.ask_agent("refunds", "Begin", wait_s=0)
+        assert "replaced by payments" in asked["waiting"]
