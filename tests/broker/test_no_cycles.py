@@ -55,7 +55,7 @@ def test_commands_pages_and_timers(tmp_path: Path) -> None:
     for situation, settings in SITUATIONS.items():
         directory = tmp_path / situation.__name__
         directory.mkdir()
-        scene = UncountedScene(directory, Sizes(messages=4000), **settings)
+        scene = UncountedScene(directory, Sizes(4000, 200, 200, 100), **settings)
         with closing(scene), collector_off():
             situation(scene)
             scene.listener.close()
@@ -79,6 +79,12 @@ def test_failing_commands(is_cluster: bool) -> None:
         Scope.ADDRESS_AND_ID: (".box.1", ".missing.1"),
         Scope.SLOT: (".0",),
     }
+    subjects = [
+        f"$mq9.AI.{b'.'.join(name).decode()}{rest}"
+        # The mailbox is removed last.
+        for name, row in sorted(COMMANDS.items(), key=lambda each: b"REMOVE" in each[0])
+        for rest in rests.get(row.scope, ("",))
+    ]
     contents = [
         (b"{", b""),
         (b'{"name":[],"limit":"x","config":1}', b""),
@@ -90,13 +96,9 @@ def test_failing_commands(is_cluster: bool) -> None:
         office.grant()
         clients = [office.connect(key) for key in (BOSS_KEY, EVE_KEY)]
         with collector_off():
-            # The mailbox is removed last.
-            for name, row in sorted(COMMANDS.items(), key=lambda each: b"REMOVE" in each[0]):
-                for rest in rests.get(row.scope, ("",)):
-                    subject = f"$mq9.AI.{b'.'.join(name).decode()}{rest}"
-                    for client, (body, header) in product(clients, contents):
-                        client.publish(subject, body, client.inbox, header)
-                        codes.update(b'"code"' in each.payload for each in client.take())
+            for subject, client, (body, header) in product(subjects, clients, contents):
+                client.publish(subject, body, client.inbox, header)
+                codes.update(b'"code"' in each.payload for each in client.take())
             office.system.advance(70)
             cycles = repeated(take_cycles())
     assert codes[True] > len(contents) * len(COMMANDS)
@@ -106,16 +108,15 @@ def test_failing_commands(is_cluster: bool) -> None:
 async def check_visits(brokers: list[ServerProcess], door: Door, pipes: Path) -> None:
     """Let each client visit one broker, and fail for a cycle that arises as often as a visit."""
 
-    async def visit_all(number: int) -> Counter[str]:
+    async def visit_all(numbers: range) -> Counter[str]:
         async with asyncio.timeout(5 * TIMEOUT_S):
             for visit in VISITS:
-                await visit(door, f"{visit.__name__.replace('_', '')}{number}")
+                name = visit.__name__.replace("_", "")
+                await asyncio.gather(*(visit(door, f"{name}{number}") for number in numbers))
         return sum((Counter(count_cycles(each.pid, pipes)) for each in brokers), Counter())
 
-    await visit_all(0)  # The first round imports modules, and fills caches.
-    total: Counter[str] = Counter()
-    for number in range(1, 1 + ROUNDS):
-        total += await visit_all(number)
+    await visit_all(range(1))  # The first round imports modules, and fills caches.
+    total = await visit_all(range(1, 1 + ROUNDS))
     found = [f"{count} {name}" for name, count in repeated(total).items() if count >= ROUNDS]
     assert not found, "\n".join(found)
 

@@ -15,6 +15,7 @@ import aiohttp
 import aiokafka
 import aiomqtt
 import nats
+import nats.js.api
 import nats.js.errors
 import pytest
 
@@ -68,7 +69,9 @@ async def websocket(door: Door, name: str) -> None:
 async def jetstream(door: Door, name: str) -> None:
     client = await nats.connect(f"nats://{HOST}:{door.ports['port']}", tls=door.tls)
     streams = client.jetstream(timeout=TIMEOUT_S)
-    await streams.add_stream(name=name, subjects=[name])
+    again = nats.js.api.RePublish(src=name, dest=f"{name}.again")
+    await streams.add_stream(name=name, subjects=[name], max_age=3600, republish=again)
+    await streams.add_stream(name=f"{name}copy", mirror=nats.js.api.StreamSource(name))
     pushed = await streams.subscribe(name)
     pulled = await streams.pull_subscribe(name, "pulled")
     await streams.publish(name, b"hello")
@@ -81,6 +84,7 @@ async def jetstream(door: Door, name: str) -> None:
     await streams.consumers_info(name)
     await streams.streams_info()
     await streams.purge_stream(name)
+    await streams.delete_stream(f"{name}copy")
     await streams.delete_stream(name)
     await client.close()
 

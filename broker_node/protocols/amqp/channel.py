@@ -21,7 +21,7 @@ from pamqp import commands
 from pamqp.base import Frame
 from pamqp.commands import Basic, Confirm, Exchange, Queue, Tx
 
-from broker_node.core import Outcome, release_parts
+from broker_node.core import Outcome
 from broker_node.protocols.amqp.deliveries import Deliveries
 from broker_node.protocols.amqp.errors import AmqpError, Code, Failure, amqp_error
 from broker_node.protocols.amqp.publishing import Publisher
@@ -209,7 +209,7 @@ class Channel:
         if self.connection.defer(Method(self.number, method)):
             return
         del self.connection.channels[self.number]
-        release_parts(self)
+        self.drop_parts()
         self.connection.return_places()
         if method.synchronous:
             self.connection.link.send(method_frame(self.number, commands.Channel.CloseOk))
@@ -222,6 +222,13 @@ class Channel:
             self.transaction = None
         self.deliveries.close()
         self.unacked.close()
+
+    def drop_parts(self) -> None:
+        """End the reference cycles of a closed channel that its connection has forgotten.
+
+        Work that outlasts the channel keeps its own references to the parts that it needs.
+        """
+        del self.publisher, self.unacked, self.deliveries
 
 
 def _method_of(item: Content | Ack | Frame) -> Frame | type[Frame]:

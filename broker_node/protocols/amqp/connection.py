@@ -27,7 +27,7 @@ from pamqp import commands
 from pamqp.base import Frame
 from pamqp.constants import FRAME_MIN_SIZE
 
-from broker_node.core import Broker, Port, ServerHost, Timer, release_parts
+from broker_node.core import Broker, Port, ServerHost, Timer
 from broker_node.core.listeners import (
     BaseSession,
     Connection,
@@ -248,7 +248,8 @@ class AmqpConnection(BaseSession[Input]):
             return  # Both sides have closed the channel at the same time.
         channel = self._channel(number)
         channel.process(fields)
-        self._collecting[channel] = None
+        if number in self.channels:  # The method may have been its close.
+            self._collecting[channel] = None
 
     def _open_channel(self, number: int) -> None:
         if number in self.channels:
@@ -501,7 +502,7 @@ class AmqpConnection(BaseSession[Input]):
         while self.channels:
             _, channel = self.channels.popitem()
             channel.close()
-            release_parts(channel)
+            channel.drop_parts()
         self.add_progress(1)
         self.routing.close(lambda _: self.add_progress(-1))
 

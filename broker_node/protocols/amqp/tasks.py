@@ -194,6 +194,9 @@ class AwaitedTask:
     def __init__(self, channel: Channel, header: bytes) -> None:
         self._channel = channel
         self._connection = channel.connection
+        # The wait can outlast the channel, which then drops these parts.
+        self._publisher = channel.publisher
+        self._deliveries = channel.deliveries
         self._address = b""
         self._task = b""  # its id, after the SEND
         _, values = delivery_of(header, NORMAL, "")
@@ -224,7 +227,7 @@ class AwaitedTask:
         failure = error(
             "LIMIT_EXCEEDED", reason=f"{AMQP_AWAITED_TASKS_MAX} open tasks of one connection"
         )
-        if self._channel.publisher.confirms:
+        if self._publisher.confirms:
             done(failure)
         else:
             headers = {b"task-state": TaskState.REJECTED, b"task-reason": failure.text}
@@ -324,12 +327,12 @@ class AwaitedTask:
 
     def _reply(self, message: Publish, done: Routed) -> None:
         """Send a message to the caller's `reply_to`."""
-        direct = self._channel.deliveries.direct
+        direct = self._deliveries.direct
         if direct is not None and direct.name == self._target.key:
             direct.deliver(message)
             done(True)
         else:
-            self._channel.publisher.route(self._target, [(message, done)])
+            self._publisher.route(self._target, [(message, done)])
 
     def _on_ended(self, result: bool | Failure) -> None:
         """End the wait, unless a retryable error has interrupted it."""

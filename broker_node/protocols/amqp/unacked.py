@@ -234,4 +234,5 @@ class Unacked:
             while self._unanswered:
                 _, held = self._unanswered.popitem()
                 self._settle(held, Outcome.RETRY)
+        self._unanswered.clear()
         self.flush()

@@ -83,6 +83,11 @@ class Changes:
         self.is_behind = False  # A round runs or is scheduled, so a consumer may lack a change.
         self.waiting = 0  # The number of calls that `then` has deferred.
 
+    def refer_weakly(self, owner: Consumers) -> None:
+        """See `Stream.end_cycles`."""
+        self._owner = owner
+        self._stream = owner.stream
+
     @property
     def last_seq(self) -> int:
         """The sequence up to which all consumers have got the messages."""

@@ -50,6 +50,12 @@ class Cleaner:
         if self._timer is not None:
             self._timer.cancel()
 
+    def refer_weakly(self, owner: Consumers) -> None:
+        """See `Stream.end_cycles`."""
+        self._owner = owner
+        self._stream = owner.stream
+        self._search = self._step = None
+
     def release(self, seqs: list[int]) -> None:
         """Release messages that a consumer has finished.
 

@@ -14,11 +14,12 @@ consumer can repeat deliveries, but never skips one.
 from __future__ import annotations
 
 import logging
+import weakref
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
-from broker_node.core import Done, Scan, Timer, holds, release_parts
+from broker_node.core import Done, Scan, Timer, holds
 from broker_node.protocols.jetstream.consumers.backlog import fill_all, fill_last
 from broker_node.protocols.jetstream.consumers.consumer_config import (
     SECOND_NS,
@@ -198,7 +199,7 @@ class Consumer:
             yield from self.sender.hand_over(successor)
         yield from self.sender.close(is_deleted=is_deleted)
         yield from self._end_waiting(None)
-        release_parts(self)
+        self.sender.refer_weakly(weakref.proxy(self))
 
     # --- The backlog ------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import secrets
+import weakref
 from collections.abc import Callable, Iterator
 from functools import partial
 from operator import attrgetter
@@ -549,6 +550,12 @@ class Consumers:
             self._discard(consumer)
             yield from consumer.close(is_deleted=is_deleted)
             yield _CONSUMER_ROWS + consumer.config.filter_tokens
+
+    def refer_weakly(self, stream: Stream) -> None:
+        """See `Stream.end_cycles`."""
+        self.stream = stream
+        self.changes.refer_weakly(weakref.proxy(self))
+        self.cleaner.refer_weakly(weakref.proxy(self))
 
     def on_shutdown(self, is_leaving: Callable[[bytes], bool]) -> None:
         """End the pull requests of the clients that the stopping broker disconnects."""

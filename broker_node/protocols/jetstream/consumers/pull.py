@@ -174,6 +174,11 @@ class PullSender:
             self._send_end(request, header)
             yield _REQUEST_ROWS
 
+    def refer_weakly(self, consumer: Consumer) -> None:
+        """End the cycles with the closed consumer. A pending `_serve` keeps it alive."""
+        self._consumer = consumer
+        self.priorities = Priorities(consumer)
+
     def hand_over(self, successor: Consumer) -> Work:
         """Let the consumer that replaces this one continue the requests."""
         assert isinstance(successor.sender, PullSender), "it has the same configuration"
@@ -255,13 +260,12 @@ class PullSender:
         ends_at_once = request.is_no_wait or request.expires_s <= now_s
         if changes.is_behind and ends_at_once and changes.waiting < CONSUMER_WAITING_MAX:
             # It must not end without the messages that were stored before it.
-            changes.then(partial(self._serve, request))
+            changes.then(partial(self._serve, consumer, request))
         else:
-            self._serve(request)
+            self._serve(consumer, request)
 
-    def _serve(self, request: _Request) -> None:
+    def _serve(self, consumer: Consumer, request: _Request) -> None:
         """Let the consumer deliver to a new request, and set its timer if it stays open."""
-        consumer = self._consumer
         request.is_served = True
         if consumer.config.priority_groups:
             consumer.wake()  # A request with a higher priority may have arrived at the same time.

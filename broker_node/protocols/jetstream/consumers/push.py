@@ -84,6 +84,11 @@ class PushSender:
             self._permit.close()
         yield 1
 
+    def refer_weakly(self, consumer: Consumer) -> None:
+        """End the cycles with the closed consumer. No callback of this sender is pending."""
+        self._consumer = consumer
+        self._permit = None
+
     def has_client(self) -> bool:
         """Update and return `is_wanted`: whether a client subscribes without a wildcard."""
         queue = self._consumer.config.deliver_group.encode()

@@ -49,9 +49,7 @@ def finish(stream: Stream, steps: Work) -> None:
 
 def finish_later(stream: Stream, steps: Work) -> None:
     """Do work in turns with that of other streams. It continues after the stream has closed."""
-    turns = stream.host.steps
-    account = stream.account
-    turns.run_later(account, lambda: turns.run_all(account, as_scan(steps)))
+    stream.run_in_turns(as_scan(steps))
 
 
 class ConsumerScheduler:

@@ -153,6 +153,11 @@ class StreamCopiers:
                 copier.stop()
                 self._stream.host.consumer_places.add(self._stream.mailbox.definition.account, -1)
 
+    def refer_weakly(self, stream: Stream) -> None:
+        """See `Stream.end_cycles`."""
+        self._stream = stream
+        self._copiers = []
+
     def info(self) -> dict[str, Any]:
         """The fields `mirror` and `sources` of STREAM.INFO."""
         infos = [copier.info() for copier in self._copiers]

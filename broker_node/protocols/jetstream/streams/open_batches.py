@@ -60,7 +60,8 @@ class OpenBatches:
     """
 
     def __init__(self, stream: Stream) -> None:
-        self._stream = stream
+        self._stream_name = stream.name
+        self._account = stream.account
         self._partition = stream.partition
         self._batches: dict[BatchKey, Batch] = {}
         self.atomic: dict[str, int] = {}  # how many each account has
@@ -105,7 +106,7 @@ class OpenBatches:
         if batch.timer is not None:
             batch.timer.cancel()
         if reason and batch.key.is_atomic:
-            name = self._stream.name
+            name = self._stream_name
             kind = "advisory.v1.stream_batch_abandoned"
             advise(
                 self._partition,
@@ -118,7 +119,7 @@ class OpenBatches:
 
     def close(self) -> None:
         """End all batches, because the stream closes."""
-        self._stream.host.steps.run_all(self._stream.account, self._end_all())
+        self._partition.parts[StreamHost].steps.run_all(self._account, self._end_all())
 
     def _end_all(self) -> Iterator[int]:
         for count, batch in enumerate(list(self._batches.values()), 1):

@@ -238,13 +238,15 @@ class PurgedRanges:
         if self._timer is not None:
             self._timer.cancel()
 
+    def refer_weakly(self, stream: Stream) -> None:
+        """See `Stream.end_cycles`."""
+        self._stream = stream
+
     def _on_timer(self) -> None:
         stream = self._stream
         until = self._mailbox.purged_id
         done = partial(self._on_deleted, until)
-        stream.host.steps.run(
-            stream.account, partial(stream.trimmer.run, self._delete(until), done)
-        )
+        stream.run_step(partial(stream.trimmer.run, self._delete(until), done))
 
     def _on_deleted(self, until: int, failure: Mq9Error | None) -> None:
         self._timer = None

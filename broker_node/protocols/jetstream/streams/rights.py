@@ -89,6 +89,10 @@ class Permit:
         self._until_ms = inf
         self._is_complete = True
 
+    def refer_weakly(self, stream: Stream) -> None:
+        """See `Stream.end_cycles`."""
+        self._stream = stream
+
     def check(self) -> bool:
         """Whether the author has all rights. If not, the activity counts as stopped."""
         is_expired = (

@@ -166,6 +166,10 @@ class Scheduler:
         self._unloaded = range(0)
         self._watch()
 
+    def refer_weakly(self, stream: Stream) -> None:
+        """See `Stream.end_cycles`."""
+        self._stream = stream
+
     # --- Publications -----------------------------------------------------------------------------
 
     def check(self, publication: Publication) -> int:

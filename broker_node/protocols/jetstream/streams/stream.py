@@ -8,7 +8,9 @@ its changes to readers one by one, and tells the listeners of each.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
@@ -327,6 +329,38 @@ class Stream(StreamReader):
             self.listeners = []
             for listener in listeners:
                 tell(listener.on_closed, is_deleted)
+
+    # --- Work that can outlast the stream ---------------------------------------------------------
+
+    def end_cycles(self) -> None:
+        """Let reference counting free a stream whose deletion is durable.
+
+        From now on, its parts refer to it weakly. Their timers are cancelled, and their commits
+        have ended. Their other late work is in `run_step` or `run_in_turns`, or belongs to a
+        request or a consumer. Each of these keeps the stream alive.
+        """
+        weak: Stream = weakref.proxy(self)
+        for part in (self.trimmer, self._copies, self.storing, self.scheduler, self.consumers):
+            part.refer_weakly(weak)
+        self.writer.drop_callbacks()
+        self._republisher = None
+        self.mailbox.stream = None
+
+    def run_step(self, call: Callable[[], None]) -> None:
+        """Run a step now or in a later turn, and stay alive until then."""
+        self.host.steps.run(self.account, partial(self._run_step, call))
+
+    def _run_step(self, call: Callable[[], None]) -> None:
+        call()
+
+    def run_in_turns(self, steps: Iterator[int]) -> None:
+        """Run each step in a later turn, and stay alive until the last one."""
+
+        def run_next() -> None:
+            if next(steps, None) is not None:
+                self.run_in_turns(steps)
+
+        self.host.steps.run_later(self.account, run_next)
 
     # --- Events of the mailbox: see `StreamHooks` -------------------------------------------------
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -68,6 +68,11 @@ class Trimmer:
         self.waiting: deque[tuple[Job, Done]] = deque()  # long jobs; the first one runs
         self._aged = 0  # the messages up to this sequence never become too old
 
+    def refer_weakly(self, stream: Stream) -> None:
+        """See `Stream.end_cycles`."""
+        self._stream = stream
+        self.ranges.refer_weakly(stream)
+
     def run(self, job: Job, done: Done) -> None:
         """Run a job, and call `done` when its last step is durable."""
         self._step(job, done, None)
@@ -85,11 +90,8 @@ class Trimmer:
             self._writer.commit(lambda _, problem: done(problem), raised)
         else:
             self._writer.commit(
-                lambda problem: self._in_step(partial(self._step, job, done, problem))
+                lambda problem: self._stream.run_step(partial(self._step, job, done, problem))
             )
-
-    def _in_step(self, call: Callable[[], None]) -> None:
-        self._stream.host.steps.run(self._stream.account, call)
 
     def run_in_turn(self, job: Job, done: Done) -> None:
         """Run a job that may read the whole stream, after the earlier jobs of this kind.
@@ -110,7 +112,7 @@ class Trimmer:
         count = 1 if failure is None else len(self.waiting)
         ended = [self.waiting.popleft() for _ in range(count)]
         if self.waiting:
-            self._in_step(self._run_first)
+            self._stream.run_step(self._run_first)
         for _, done in ended:
             done(failure)
 
@@ -366,7 +368,7 @@ class Trimmer:
     def _on_timer(self) -> None:
         self._timer = None
         self._is_aging = True
-        self._in_step(partial(self.run, self._remove_old(), self._on_aged))
+        self._stream.run_step(partial(self.run, self._remove_old(), self._on_aged))
 
     def _remove_old(self) -> Job:
         """A job that removes the first messages, as long as they exceed `max_age`."""

@@ -520,6 +520,11 @@ class StreamWriter:
         mailbox.begin_change()
         mailbox.backend.commit.then(self._on_committed, steps, done, args)
 
+    def drop_callbacks(self) -> None:
+        """Tell the stream nothing more, because its deletion is durable."""
+        self._on_durable = lambda _: None
+        self.on_remove = None
+
     def _on_committed(
         self,
         failure: Mq9Error | None,

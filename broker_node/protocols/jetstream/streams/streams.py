@@ -32,7 +32,6 @@ from broker_node.core import (
     holds,
     ignore_result,
     owned_mailboxes,
-    release_parts,
     verified_payload,
 )
 from broker_node.core.streams import HIDDEN_STREAM, DiskMove, mailbox_key
@@ -466,8 +465,7 @@ class Streams(PartitionPart):
         successor = self.streams.get(stream.name)
         if successor is None or successor.mailbox.backend is stream.mailbox.backend:
             self._directory_of(stream.name).remove(stream.name)
-        stream.mailbox.stream = None
-        release_parts(stream)
+        stream.end_cycles()
 
     def _reload(self, name: str) -> None:
         """Load a stream, unless it is moving or the partition has closed."""
