@@ -139,7 +139,11 @@ def test_growth_near_the_limit_is_collected_at_once(process):
         process.private_bytes = 2e6 * percent
         if process.frees_old_cycle(after_s=1):
             freed_at.append(percent)
-    assert freed_at == [76, 80, 76]
+    assert freed_at == [76, 80]  # They have freed nothing, so the last growth is live data too.
+    process.private_bytes = 2e6 * 50
+    assert not process.frees_old_cycle(after_s=limits.GC_GROWTH_PERIOD_S)
+    process.private_bytes = 2e6 * 76
+    assert process.frees_old_cycle(after_s=1)
     process.size *= 1.25  # Garbage fills the memory that the collection has freed.
     assert process.frees_old_cycle(after_s=1)
 

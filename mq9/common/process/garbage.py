@@ -39,6 +39,8 @@ _NEAR_LIMIT_SHARE: Final = 0.75
 _LIMIT_STEP_SHARE: Final = 0.03
 # Or it needs this growth of the heap, because new garbage first fills the memory that was freed.
 _LIMIT_STEP_GROWTH: Final = 1.2
+# A collection was in vain unless the process was larger by this factor before it.
+_USEFUL_SHRINKING: Final = 1.01
 
 
 class Size(NamedTuple):
@@ -106,6 +108,7 @@ class Collector:
         self._read_limit_bytes: Callable[[], float] = lambda: math.inf
         self._limit_bytes = math.inf
         self._collected = Size(1, 1)  # after the last full collection
+        self._is_live_until_s = -math.inf  # So long, growth up to that size counts as live data.
         self._now_s = now_s
         self._cpu_s = cpu_s
         self._size = size
@@ -186,13 +189,16 @@ class Collector:
     def check_limit(self) -> None:
         """Run a full collection if the memory grows near its limit. Call it often."""
         used_bytes = self._private_bytes()
-        # Memory that has been returned can fill with garbage again.
-        base_bytes = min(self._collected.private_bytes, used_bytes)
-        self._collected = self._collected._replace(private_bytes=base_bytes)
+        base_bytes = self._collected.private_bytes
+        if used_bytes < base_bytes and self._now_s() >= self._is_live_until_s:
+            # Memory that has been returned can fill with garbage again.
+            base_bytes = used_bytes
+            self._collected = self._collected._replace(private_bytes=base_bytes)
         if used_bytes < _NEAR_LIMIT_SHARE * self._limit_bytes:
             return
         has_more_bytes = used_bytes - base_bytes >= _LIMIT_STEP_SHARE * self._limit_bytes
-        has_more_blocks = self._size().blocks >= _LIMIT_STEP_GROWTH * self._collected.blocks
+        size = self._size()
+        has_more_blocks = size.blocks >= _LIMIT_STEP_GROWTH * self._collected.blocks
         if not (has_more_bytes or has_more_blocks):
             return
         log.warning(
@@ -201,6 +207,9 @@ class Collector:
         )
         gc.unfreeze()
         self._collect()
+        # Live data that comes and goes near the limit must not cause a pause each time.
+        was_in_vain = size.growth_since(self._collected) < _USEFUL_SHRINKING
+        self._is_live_until_s = self._period_end_s if was_in_vain else -math.inf
 
     def _lasting_growth(self, size: Size) -> float:
         """At the end of a period, return the growth that has lasted through it; otherwise 1."""
