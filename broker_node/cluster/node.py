@@ -48,7 +48,7 @@ from broker_node.cluster.view import ReplicaState
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.pause import BackupPauses
 from mq9.access.grants import has_name_prefix
-from mq9.access.lines import read_line
+from mq9.access.lines import Line, read_line
 from mq9.access.tenants import EXACT
 from mq9.common.config.features import (
     ACCESS_DOCUMENT,
@@ -103,6 +103,11 @@ def _levels_of(document: str, stored: str) -> Iterator[tuple[int, str]]:
         yield TENANTS, "tenants, and grants such as $js.acme_*, need"
     if any(line.kind == "tenant" and EXACT in line.words for line in lines):
         yield EXACT_NAMES, f"{EXACT} needs"
+    yield from _levels_of_new_syntax(lines, stored)
+
+
+def _levels_of_new_syntax(lines: list[Line], stored: str) -> Iterator[tuple[int, str]]:
+    """Yield the levels for syntax that older brokers read differently, unless it is in force."""
     if any(line.kind and line.comment not in stored for line in lines):
         yield LINE_COMMENTS, "a comment at the end of a line needs"
     if any(line.has_quoted_group and line.text not in stored for line in lines):
