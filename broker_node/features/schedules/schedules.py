@@ -557,6 +557,8 @@ class Schedules(PartitionPart):
             if continued is not None:
                 return _Outcome(continued)
         times = schedule.times
+        if later_ms := times.postponed(schedule.next_ms):
+            return _Outcome(replace(schedule, next_ms=later_ms, retry_ms=0))
         due_ms = schedule.next_ms
         failed_ms = due_ms if schedule.retry_ms else NEVER_MS  # the time whose attempt has failed
         catches_up = schedule.missed == "all" and schedule.late_runs < SCHEDULE_CATCH_UP_MAX

@@ -58,6 +58,8 @@ _PREFIX_BYTES: Final = _ID_BYTES + 1  # of all keys: with the kind of the row, o
 _STEP_ROWS: Final = internal_bound("schedules.store.step_rows", 100)
 _ENTRY: Final = struct.Struct(">QQ")  # time_ms and mailbox in the key of a queue
 
+_ZONE_SHIFT_MS: Final = 3_600_000  # New rules move the clocks of a time zone by up to an hour.
+
 
 class Times(msgspec.Struct, array_like=True, frozen=True):
     """The times at which a schedule runs.
@@ -87,6 +89,16 @@ class Times(msgspec.Struct, array_like=True, frozen=True):
         if self.cron:
             return 1000 * Cron(self.cron, self.zone).after(time_ms // 1000)
         return self.at_ms if self.at_ms > time_ms else 0
+
+    def postponed(self, planned_ms: int) -> int:
+        """The time that replaces one that older rules of the time zone have planned too early.
+
+        A run at the planned time would be repeated within the hour. Returns 0 for any other time.
+        """
+        if not self.cron or self.zone == "UTC":
+            return 0
+        nearest_ms = self.after(planned_ms - _ZONE_SHIFT_MS - 1, planned_ms)
+        return nearest_ms if planned_ms < nearest_ms <= planned_ms + _ZONE_SHIFT_MS else 0
 
     def latest(self, first_ms: int, until_ms: int) -> int:
         """The last time up to `until_ms`. `first_ms` is one of the times, and not later."""
