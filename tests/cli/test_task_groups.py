@@ -31,8 +31,10 @@ RECORDS = [{"order": 1, "items": ["tea"]}, {"order": 2}]
         (json.dumps(RECORDS, indent=2), 1),
         ("\ufeff" + json.dumps(RECORDS, indent=2).replace("\n", "\r\n"), 1),
         (json.dumps(RECORDS[0]) + "\n" + json.dumps(RECORDS[1], indent=2), 2),
+        ('[\n{"order": 1},\n{"order": 2},\n]\n', 1),
+        ("// orders\n" + json.dumps(RECORDS, indent=2), 2),
     ],
-    ids=["array", "from Windows", "objects"],
+    ids=["array", "from Windows", "objects", "last comma", "comment"],
 )
 def test_json_with_several_lines_is_not_cut_into_tasks(offline: Cli, text: str, line: int) -> None:
     done = offline("task", "submit-many", "box", stdin=text)

@@ -17,6 +17,8 @@ from mq9.errors import error
 
 _BEFORE_JSON: Final = re.compile(r"\s*+(?=[\[{])")
 _LINE_BREAK: Final = re.compile(r"[\r\n]")
+# Such a line begins indented JSON, also if that is cut off or has a mistake further down.
+_ONLY_OPENING: Final = re.compile(r"(?<![^\r\n])[ \t]*+[\[{][\[{ \t]*+[\r\n]")
 # Only the end of each value matters, and Python refuses to convert very long integers.
 _decoder: Final = json.JSONDecoder(parse_int=str)
 
@@ -65,7 +67,8 @@ def _read(file: str, name: str) -> str:
 def _json_over_several_lines(text: str) -> int:
     """Return the line in which such an array or object begins, or 0 if there is none.
 
-    The search ends at the first thing that is no JSON, because then the file is plain text.
+    The search ends at the first thing that is no JSON, because then the file is plain text, unless
+    a line has only opening brackets.
     """
     end = 0
     while before := _BEFORE_JSON.match(text, end):
@@ -73,7 +76,12 @@ def _json_over_several_lines(text: str) -> int:
         try:
             _, end = _decoder.raw_decode(text, start)
         except (ValueError, RecursionError):
-            return 0
+            break
         if _LINE_BREAK.search(text, start, end):
-            return len(list(lines_of(text[: start + 1])))
-    return 0
+            return _line_at(text, start)
+    opening = _ONLY_OPENING.search(text, end)
+    return 0 if opening is None else _line_at(text, opening.start())
+
+
+def _line_at(text: str, position: int) -> int:
+    return len(list(lines_of(text[: position + 1])))
