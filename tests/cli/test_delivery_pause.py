@@ -22,6 +22,7 @@ def test_person_pauses_an_agent_by_its_name(cli: Cli) -> None:
     shown = cli.ok("agent", "show", name).out
     assert (", paused\n" in shown, "incident" in shown.partition("delivery")[2]) == (True, True)
     assert ", paused" in cli.ok("agent", "ls").out
+    assert ", paused" in cli.ok("agent", "watch", "--prefix", name, "--count=1").out
     [entry] = [
         each for each in cli.ok("agent", "ls", "--json").json["agents"] if each["name"] == name
     ]

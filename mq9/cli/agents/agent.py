@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import click
 
-from mq9.cli.agents.agent_status import status_text
 from mq9.cli.common import delivery_pause, output
 from mq9.cli.common.arguments import duration
 from mq9.cli.common.capability import (
@@ -30,6 +29,7 @@ from mq9.cli.common.parameters import Verbs, argument, option
 from mq9.cli.common.updates import UpdateCount, print_updates
 from mq9.common.config.limits import GUARD_PIECE_CHARS, GUARD_TASK_KEEP_S
 from mq9.errors import Forbidden, error
+from mq9.protocol.agent_status import status_text
 
 if TYPE_CHECKING:
     from mq9.cli.agents.agent_load import AgentLoader
@@ -439,12 +439,14 @@ async def watch(
     count: UpdateCount = 0,
 ) -> None:
     """Print all agents, also offline ones, and then their changes."""
+    from mq9.cli.agents.agent_pauses import with_pauses  # noqa: PLC0415  # --help does not need it
 
     def columns(agent: dict[str, Any]) -> tuple[str, ...]:
         return agent["name"], status_text(agent), _summary(agent)
 
     async with session.client() as client:
-        await print_updates(client.agent_watch(prefix=prefix), columns, count, as_json=session.json)
+        updates = with_pauses(client, client.agent_watch(prefix=prefix))
+        await print_updates(updates, columns, count, as_json=session.json)
 
 
 def _print_agents(session: Session, agents: Agents) -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from mq9.cli.agents.agent_status import status_text
 from mq9.cli.common import output
 from mq9.cli.common.delivery_pause import pause_text
 from mq9.errors import Forbidden, NotFound, error
 from mq9.protocol.agent_names import clean_name
+from mq9.protocol.agent_status import status_text
 
 if TYPE_CHECKING:
     from mq9.cli.common.command import Session

@@ -1,4 +1,4 @@
-"""The status of an agent for a person, which `mq9 agent ls`, `show` and `watch` share."""
+"""The status of an agent in words, which the command line and the tools for models share."""
 
 from __future__ import annotations
 
