@@ -146,7 +146,7 @@ class ScanQueue:
         try:
             rows = next(entry.scan, None)
         except Mq9Error as raised:
-            failure = raised
+            failure = raised.with_traceback(None)  # It would form a cycle with this frame.
         except Exception:  # a bug in one request must not end the others
             log.exception("a bug in a scan")
             failure = error("INTERNAL")

@@ -97,7 +97,7 @@ def release_if_unused(broker: Broker, hold: Hold, done: Done) -> None:
             if isinstance(uses, Uses) and not _existed_at(uses, hold.since_ms):
                 broker.registry.release(hold)
         except Mq9Error as raised:
-            failure = raised
+            failure = raised.with_traceback(None)  # It would form a cycle with this frame.
         done(failure)
 
     broker.cluster.look_up(hold.mailbox, on_mailbox)

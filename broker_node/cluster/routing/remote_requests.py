@@ -605,6 +605,7 @@ class RemoteRequestHandler:
                 failure if slot == NO_SLOT else client_error(self._partitions.get(slot), failure)
             )
             on_done(shown, b"")
+            failure.__traceback__ = None  # It would form a cycle with this frame.
 
     def run_local(self, request: InternalRequest) -> None:
         """Run a request of this broker to itself, because it serves the slot."""

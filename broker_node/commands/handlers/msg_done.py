@@ -178,7 +178,7 @@ def _complete(
         update.state = TaskState.FAILED
         update.reason = failure.text
         update.result = b""
-        refusal = failure
+        refusal = failure.with_traceback(None)  # It would form a cycle with this frame.
         if request.event is not None:
             request.event.result = failure.code
     request.partition.tasks.update(

@@ -194,7 +194,7 @@ class Fetcher:
                 self._check_served(poll.mailbox)
                 self._begin(poll)
             except Mq9Error as raised:
-                failure = raised
+                failure = raised.with_traceback(None)  # It would form a cycle with this frame.
         if failure is not None:
             self._finish(poll, failure, [])
 

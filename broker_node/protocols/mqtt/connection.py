@@ -557,4 +557,7 @@ def _in_bursts(parser: Parser) -> Iterator[_Input]:
         if acks:
             yield acks
         if failure is not None:
-            raise failure
+            try:
+                raise failure
+            finally:
+                del failure  # The traceback refers to this frame.

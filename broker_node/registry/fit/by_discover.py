@@ -159,7 +159,7 @@ def _ask(
                 found.agents = [each for each in found.agents if not query.is_referee(each.name)]
                 fit = answer(found)
             except Mq9Error as refusal:
-                failure = refusal
+                failure = refusal.with_traceback(None)  # It would form a cycle with this frame.
         done(failure, fit)
 
     filters = {

@@ -90,7 +90,7 @@ def _reply(streams: Streams, read: Read, done: Replied) -> None:
         streams.partition.check_open()
         part = _part(streams.find(read.origin), read)
     except Mq9Error as failure:
-        refusal = converted(failure)
+        refusal = converted(failure.with_traceback(None))  # It would form a cycle with this frame.
         part = Part(refusal=(refusal.status, refusal.err_code, refusal.text))
     done(None, msgspec.msgpack.encode(part))
 
