@@ -589,6 +589,11 @@ class ClusterNode:
         return self.session.feature_level
 
     @property
+    def replication_factor(self) -> int:
+        config = self.session.config
+        return config.replication_factor if config is not None else 1
+
+    @property
     def cluster_id(self) -> str:
         return self.session.cluster_id.hex()
 

@@ -208,6 +208,7 @@ begins.
       11 would drop both, and accept the answer of anybody.
     QUOTED_GROUPS: the access document can name a group in quotes. Brokers of level 11 would reject
       the document, or take the quotes for a part of the name.
+    KAFKA_GROUP_NAMES: a Kafka offset has the name of its group. Brokers of level 11 would drop it.
 """
 
 from __future__ import annotations
@@ -329,3 +330,4 @@ MEMORY_SIZES: Final = 11
 DECLARATIONS: Final = 11
 ANSWER_RECORDS: Final = 12
 QUOTED_GROUPS: Final = 12
+KAFKA_GROUP_NAMES: Final = 12

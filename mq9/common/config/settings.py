@@ -347,6 +347,9 @@ class Settings:
     kafka_advertise: str = setting(
         "", "host:port that Kafka clients connect to; default: --kafka-host and --kafka-port."
     )
+    kafka_create_topics: bool = setting(
+        False, "Create a missing Kafka topic at its first use. It can take a later agent's address."
+    )
     mqtt_host: str = setting("127.0.0.1", "Address for MQTT clients.")
     mqtt_port: int = setting(
         -1, "Port for MQTT clients (with TLS if --tls-cert is set); -1: off, 0: any free port."
