@@ -36,7 +36,10 @@ NO_TRANSACTIONS: Final = "mq9 has no Kafka transactions: remove transactional.id
 
 
 class Refusal(Exception):
-    """The reply to a batch that is not stored. The connection stays open."""
+    """The reply to a batch that is not stored, or to a topic that is not created.
+
+    The connection stays open.
+    """
 
     def __init__(self, code: ErrorCode, text: str) -> None:
         super().__init__(text)

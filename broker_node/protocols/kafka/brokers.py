@@ -37,6 +37,9 @@ class ClusterNode(Protocol):
     @property
     def feature_level(self) -> int: ...
 
+    @property
+    def replication_factor(self) -> int: ...
+
     def leader(self, slot: int) -> str: ...
 
     def partition(self, slot: int) -> Partition | None: ...
@@ -79,6 +82,11 @@ class Brokers:
     @property
     def cluster_id(self) -> str | None:
         return self._node.cluster_id if self._node is not None else None
+
+    @property
+    def replicas(self) -> int:
+        """The number of brokers that should have a copy of each mailbox."""
+        return self._node.replication_factor if self._node is not None else 1
 
     def addresses(self) -> list[BrokerAddress]:
         """Return the addresses of all brokers that serve Kafka clients."""

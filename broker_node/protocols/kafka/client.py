@@ -30,6 +30,7 @@ from broker_node.core import (
 )
 from broker_node.core.listeners import Usage
 from broker_node.protocols.kafka.messages import GroupProtocol
+from broker_node.protocols.kafka.messages import Request as KafkaRequest
 from broker_node.protocols.kafka.records import Record
 from broker_node.protocols.kafka.topic_names import TopicNames
 from mq9.access.policy import ANONYMOUS
@@ -75,6 +76,7 @@ class KafkaClient:
         # For relayed requests, `id` changes each time, and this number does not.
         self.connection = number
         self.address = address
+        self.name = ""  # the `client.id` in its latest request
         self.network = network_of(address)
         self.identity: Identity = ANONYMOUS
         self.names = NO_TENANT
@@ -132,6 +134,11 @@ class KafkaClient:
         """
         return self.identity.principal.name if self.port.access is not None else ""
 
+    @property
+    def has_own_groups(self) -> bool:
+        """Whether the client has logged in as a user, so that no stranger shares its groups."""
+        return bool(self.user) and self.identity != ANONYMOUS
+
     def on_join(self, group: str, protocols: Sequence[GroupProtocol]) -> None:
         """Remember a digest of the owner tokens with which the client joins a group.
 
@@ -152,7 +159,7 @@ class KafkaClient:
         tokens. Others must stay out, because the leader of a group sees the complete addresses of
         all topics, and assigns them to the members.
         """
-        if self.user and self.identity != ANONYMOUS:
+        if self.has_own_groups:
             return self.user
         return self._tokens.get(group, "")
 
@@ -200,14 +207,20 @@ class KafkaClient:
             return True
         return access.decide("send", route.argument, is_owner=bool(route.owner_hash)).is_permitted
 
+    def may_create(self, topic: str) -> bool:
+        """Whether a grant permits the client to create the mailbox of a topic."""
+        access = self.port.access
+        return access is None or access.decide("manage", self.address_of(topic)).is_permitted
+
     # --- Mailboxes --------------------------------------------------------------------------------
 
-    async def resolve_topics(self, body: object) -> None:
-        """Find out which topics of a request are full names.
+    async def on_request(self, request: KafkaRequest) -> None:
+        """Note the name of the client, and find out which topics of a request are full names.
 
         Raises ProtocolError. Call this for each request, before `address_of` gets its topics.
         """
-        topics = getattr(body, "topics", None) or ()
+        self.name = request.client_name
+        topics = getattr(request.body, "topics", None) or ()
         await self.topic_names.resolve(
             self.names, (each if isinstance(each, str) else each.name for each in topics)
         )
@@ -240,9 +253,11 @@ class KafkaClient:
         """Raise an Mq9Error unless the mailbox exists on any broker, and the client may read it."""
         await self.port.result_of(_QUERY + self.address_of(topic), _NOTHING, object)
 
-    async def find_to_write(self, topic: str) -> None:
-        """Check that a topic exists, as `find` does, but for a client that `may_write`."""
-        if not topic.encode().startswith(STREAM_PREFIX):
+    async def find_to_use(self, topic: str) -> None:
+        """Check that a topic exists, as `find` does, also for a client that only `may_write`."""
+        if not self.may_write(topic):
+            await self.find(topic)
+        elif not topic.encode().startswith(STREAM_PREFIX):
             await self.port.find_recipient(self.address_of(topic))
         elif self.may_read(topic):
             # A client that may not read a stream learns of it from the reply to its first batch.

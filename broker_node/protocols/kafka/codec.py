@@ -12,7 +12,8 @@ description of the format:
 `Since`, `Until` and `Unused` mark the differences between versions. For each annotation and
 version, `_reader` and `_writer` build a function once.
 
-This is the plain encoding. Only one reply needs the "flexible" one, and messages.py writes it.
+This is the plain encoding. Later versions use the "flexible" one: each length is a varint of the
+length plus one, and each NamedTuple ends with tagged fields, which the broker skips.
 """
 
 from __future__ import annotations
@@ -32,6 +33,9 @@ Int64 = Annotated[int, struct.Struct(">q")]
 Bool = Annotated[bool, struct.Struct(">?")]
 
 _NULL: Final = -1  # in place of a length
+_VARINT_BITS_MAX: Final = 35
+_MORE: Final = 0x80  # in a byte of a varint: another byte follows
+NO_TAGS: Final = b"\0"
 _I16: Final = struct.Struct(">h")
 _I32: Final = struct.Struct(">i")
 
@@ -65,6 +69,13 @@ class Unused(NamedTuple):
     size: int
 
 
+class _Layout(NamedTuple):
+    """The version of a message, and its encoding."""
+
+    version: int
+    is_flexible: bool
+
+
 class Encoded(bytes):
     """An element of a list that is encoded already."""
 
@@ -96,9 +107,36 @@ class Input:
     def number(self, form: struct.Struct) -> Any:
         return form.unpack(self.take(form.size))[0]
 
-    def length(self, form: struct.Struct, *, is_nullable: bool) -> int:
-        """The length of a text, of bytes or of a list; -1 stands for null."""
-        length: int = self.number(form)
+    def varint(self) -> int:
+        """An unsigned number with seven bits in each byte, the lowest first."""
+        value = 0
+        for shift in range(0, _VARINT_BITS_MAX, 7):
+            byte = self.take(1)[0]
+            value |= (byte % _MORE) << shift
+            if byte < _MORE:
+                return value
+        raise ProtocolError("a number is too long")
+
+    def count(self, elements: int) -> None:
+        """Count the elements of a list, before they are read."""
+        self.elements += elements
+        if self.elements > KAFKA_REQUEST_ELEMENTS_MAX:
+            raise ProtocolError("too many topics and partitions")
+
+    def skip_tags(self) -> None:
+        """Pass over the tagged fields at the end of a flexible structure."""
+        tags = self.varint()
+        self.count(tags)
+        for _ in range(tags):
+            self.varint()  # the tag
+            self.take(self.varint())
+
+    def length(self, form: struct.Struct | None, *, is_nullable: bool) -> int:
+        """The length of a text, of bytes or of a list; -1 stands for null.
+
+        In the flexible encoding, it has no `form`.
+        """
+        length: int = self.varint() - 1 if form is None else self.number(form)
         length_min = _NULL if is_nullable else 0
         # The upper bound holds for lists too, because each element has at least one byte.
         if not length_min <= length <= self.remaining:
@@ -106,15 +144,15 @@ class Input:
         return length
 
 
-def decode(kind: Any, version: int, data: Input) -> Any:
+def decode(kind: Any, version: int, data: Input, *, is_flexible: bool = False) -> Any:
     """Read a message, and ignore any bytes after it. Raises ProtocolError if it is invalid."""
-    return _reader(kind, version)(data)
+    return _reader(kind, _Layout(version, is_flexible))(data)
 
 
-def encode(message: tuple[Any, ...], version: int) -> bytes:
+def encode(message: tuple[Any, ...], version: int, *, is_flexible: bool = False) -> bytes:
     """The bytes of a message."""
     parts: list[bytes] = []
-    _writer(type(message), version)(parts, message)
+    _writer(type(message), _Layout(version, is_flexible))(parts, message)
     return b"".join(parts)
 
 
@@ -149,15 +187,31 @@ def _parse_annotation(kind: Any) -> tuple[Any, struct.Struct | None, bool]:
     return base, form, is_nullable
 
 
+def _length_form(base: Any, layout: _Layout) -> struct.Struct | None:
+    """Return the form of the length of a text, of bytes or of a list. None means a varint."""
+    if layout.is_flexible:
+        return None
+    return _I16 if base is str else _I32
+
+
+def _pack_compact(length: int) -> bytes:
+    """Return the bytes of a length in the flexible encoding."""
+    rest, packed = length + 1, bytearray()
+    while rest >= _MORE:
+        packed.append(rest % _MORE + _MORE)
+        rest //= _MORE
+    return bytes((*packed, rest))
+
+
 def _fields(kind: type) -> dict[str, Any]:
     return get_type_hints(kind, include_extras=True)
 
 
 @cache
-def _reader(kind: Any, version: int) -> Read:
+def _reader(kind: Any, layout: _Layout) -> Read:
     """Return a function that reads one value of this kind, with the unused bytes before it."""
-    read = _value_reader(kind, version)
-    unused_bytes = _unused_bytes(kind, version)
+    read = _value_reader(kind, layout)
+    unused_bytes = _unused_bytes(kind, layout.version)
 
     def skip_and_read(data: Input) -> Any:
         data.take(unused_bytes)
@@ -166,17 +220,20 @@ def _reader(kind: Any, version: int) -> Read:
     return skip_and_read if unused_bytes else read
 
 
-def _value_reader(kind: Any, version: int) -> Read:
+def _value_reader(kind: Any, layout: _Layout) -> Read:
     base, form, is_nullable = _parse_annotation(kind)
     if form is not None:
         return lambda data: data.number(form)
     if hasattr(base, "_fields"):
-        return _message_reader(base, version)
+        return _message_reader(base, layout)
+    length_form = _length_form(base, layout)
     if get_origin(base) is list:
-        return _list_reader(_reader(get_args(base)[0], version), is_nullable=is_nullable)
+        return _list_reader(
+            _reader(get_args(base)[0], layout), length_form, is_nullable=is_nullable
+        )
 
     def read_bytes(data: Input) -> bytes | str | None:
-        length = data.length(_I16 if base is str else _I32, is_nullable=is_nullable)
+        length = data.length(length_form, is_nullable=is_nullable)
         if length == _NULL:
             return None
         content = data.take(length)
@@ -188,26 +245,35 @@ def _value_reader(kind: Any, version: int) -> Read:
     return read_bytes
 
 
-def _list_reader(read_element: Read, *, is_nullable: bool) -> Read:
+def _list_reader(
+    read_element: Read, length_form: struct.Struct | None, *, is_nullable: bool
+) -> Read:
     def read_list(data: Input) -> list[Any] | None:
-        length = data.length(_I32, is_nullable=is_nullable)
+        length = data.length(length_form, is_nullable=is_nullable)
         if length == _NULL:
             return None
-        data.elements += length
-        if data.elements > KAFKA_REQUEST_ELEMENTS_MAX:
-            raise ProtocolError("too many topics and partitions")
+        data.count(length)
         return [read_element(data) for _ in range(length)]
 
     return read_list
 
 
-def _message_reader(kind: Any, version: int) -> Read:
+def _message_reader(kind: Any, layout: _Layout) -> Read:
     defaults = kind._field_defaults
     fields = [
-        _reader(hint, version) if _exists(hint, version) else _constant_reader(defaults.get(name))
+        _reader(hint, layout)
+        if _exists(hint, layout.version)
+        else _constant_reader(defaults.get(name))
         for name, hint in _fields(kind).items()
     ]
-    return lambda data: kind(*[read(data) for read in fields])
+
+    def read_message(data: Input) -> Any:
+        message = kind(*[read(data) for read in fields])
+        if layout.is_flexible:
+            data.skip_tags()
+        return message
+
+    return read_message
 
 
 def _constant_reader(value: Any) -> Read:
@@ -216,28 +282,29 @@ def _constant_reader(value: Any) -> Read:
 
 
 @cache
-def _writer(kind: Any, version: int) -> Write:
+def _writer(kind: Any, layout: _Layout) -> Write:
     """A function that adds the bytes of one value of this kind to a list."""
     base, form, _ = _parse_annotation(kind)
     if form is not None:
         return lambda parts, value: parts.append(form.pack(value))
     if hasattr(base, "_fields"):
-        return _message_writer(base, version)
+        return _message_writer(base, layout)
+    length_form = _length_form(base, layout)
+    pack_length = _pack_compact if length_form is None else length_form.pack
     if get_origin(base) is list:
-        return _list_writer(_writer(get_args(base)[0], version))
-    length = _I16 if base is str else _I32
+        return _list_writer(_writer(get_args(base)[0], layout), pack_length)
 
     def write_bytes(parts: list[bytes], value: str | bytes | None) -> None:
         content = value.encode() if isinstance(value, str) else value
-        parts.append(length.pack(_NULL if content is None else len(content)))
+        parts.append(pack_length(_NULL if content is None else len(content)))
         parts.append(content or b"")
 
     return write_bytes
 
 
-def _list_writer(write_element: Write) -> Write:
+def _list_writer(write_element: Write, pack_length: Callable[[int], bytes]) -> Write:
     def write_list(parts: list[bytes], values: list[Any] | None) -> None:
-        parts.append(_I32.pack(_NULL if values is None else len(values)))
+        parts.append(pack_length(_NULL if values is None else len(values)))
         for value in values or ():
             if type(value) is Encoded:
                 parts.append(value)
@@ -247,16 +314,18 @@ def _list_writer(write_element: Write) -> Write:
     return write_list
 
 
-def _message_writer(kind: Any, version: int) -> Write:
+def _message_writer(kind: Any, layout: _Layout) -> Write:
     fields = [
-        (index, bytes(_unused_bytes(hint, version)), _writer(hint, version))
+        (index, bytes(_unused_bytes(hint, layout.version)), _writer(hint, layout))
         for index, hint in enumerate(_fields(kind).values())
-        if _exists(hint, version)
+        if _exists(hint, layout.version)
     ]
 
     def write_message(parts: list[bytes], message: tuple[Any, ...]) -> None:
         for index, zeros, write in fields:
             parts.append(zeros)
             write(parts, message[index])
+        if layout.is_flexible:
+            parts.append(NO_TAGS)
 
     return write_message

@@ -18,6 +18,9 @@ from broker_node.protocols.kafka.long_requests import LongRequest
 from broker_node.protocols.kafka.messages import (
     API_VERSIONS,
     PRODUCE,
+    CreateTopicsRequest,
+    DescribeConfigsRequest,
+    DescribeGroupsRequest,
     ErrorCode,
     FetchRequest,
     FindCoordinatorRequest,
@@ -25,6 +28,7 @@ from broker_node.protocols.kafka.messages import (
     InitProducerIdRequest,
     JoinGroupRequest,
     LeaveGroupRequest,
+    ListGroupsRequest,
     ListOffsetsRequest,
     MetadataRequest,
     MetadataResponse,
@@ -199,10 +203,10 @@ class Connection:
 
     async def _reply(self, request: Request, frame: bytes) -> bytes:
         """The encoded reply of this broker, or of another one with the same address."""
-        await self.client.resolve_topics(request.body)
+        await self.client.on_request(request)
         relay = self._server.relay
         if relay is not None and self.is_open:
-            relayed = await relay.ask(self, request.body, frame)
+            relayed = await relay.ask(self, request, frame)
             if relayed is not None:
                 return relayed
         reply = await self._process(request)
@@ -251,6 +255,14 @@ async def process(server: KafkaServer, client: KafkaClient, body: Any) -> tuple[
             return await groups.sync(client, body)
         case LeaveGroupRequest():
             return groups.leave(client, body)
+        case ListGroupsRequest():
+            return await server.group_reports.list_groups(client, body)
+        case DescribeGroupsRequest():
+            return await server.group_reports.describe(client, body)
+        case CreateTopicsRequest():
+            return await server.new_topics.create_all(client, body)
+        case DescribeConfigsRequest():
+            return await topics.describe_configs(client, body)
         case ProduceRequest():
             return await server.producers.produce(client, body)
         case InitProducerIdRequest():
@@ -262,7 +274,7 @@ async def _encode_metadata(request: Request, reply: MetadataResponse) -> bytes:
     """Encode a list of topics in turns with other clients, because it has no limit."""
     encoded: list[Any] = []
     for topic in reply.topics:
-        encoded.append(Encoded(encode(topic, request.version)))
+        encoded.append(Encoded(encode(topic, request.version, is_flexible=request.is_flexible)))
         if len(encoded) % _TOPICS_PER_TURN == 0:
             await asyncio.sleep(0)
     return encode_reply(request, reply._replace(topics=encoded))

@@ -29,6 +29,9 @@ from broker_node.protocols.kafka.messages import (
     JoinGroupRequest,
     JoinGroupResponse,
     LeaveGroupRequest,
+    LeaveGroupResponse,
+    LeavingMember,
+    LeftMember,
     OffsetCommitRequest,
     OffsetCommitResponse,
     OffsetFetchRequest,
@@ -44,7 +47,7 @@ from broker_node.protocols.kafka.offsets import Offset, Place, StoredOffsets, de
 from broker_node.protocols.kafka.stored_members import delete_abandoned, store_members, take_members
 from broker_node.protocols.kafka.topic_requests import error_code
 from broker_node.protocols.kafka.topics import AUDIT
-from mq9.common.config.features import KAFKA_MEMBERS, KAFKA_OFFSETS
+from mq9.common.config.features import KAFKA_GROUP_NAMES, KAFKA_MEMBERS, KAFKA_OFFSETS
 from mq9.common.config.limits import (
     ADDRESS_BYTES_MAX_EXTENDED,
     GROUP_NAME_BYTES_MAX,
@@ -68,7 +71,7 @@ class GroupRequests:
 
     def __init__(self, broker: Broker, brokers: Brokers) -> None:
         self._brokers = brokers
-        self._groups = Groups(broker.clock.monotonic_s)
+        self.groups = Groups(broker.clock.monotonic_s)
         self._next_slot = 0  # whose unused offsets are deleted next
         self._now_s = broker.clock.monotonic_s
         self._grace_end_s = self._now_s() + KAFKA_OFFSETS_GRACE_S
@@ -78,7 +81,7 @@ class GroupRequests:
 
         The server calls this a few times a second.
         """
-        self._groups.expire(self._is_served)
+        self.groups.expire(self._is_served)
         if self._now_s() < self._grace_end_s:
             return
         slot = self._next_slot
@@ -95,7 +98,7 @@ class GroupRequests:
         """Stage the members of a partition's groups for its next leader."""
         if self._brokers.feature_level < KAFKA_MEMBERS:
             return
-        for (circle, name), group in self._groups.of_partition(partition).items():
+        for (circle, name), group in self.groups.of_partition(partition).items():
             store_members(self._brokers.slot_of_group(name), (circle, name), group)
 
     def _is_served(self, partition: Partition) -> bool:
@@ -128,14 +131,16 @@ class GroupRequests:
         """Wait until all members have joined."""
         client.on_join(request.group, request.protocols)
         try:
-            group, _ = self._find(client, request.group)
+            group, _ = self.find(client, request.group)
         except Mq9Error as failure:
-            return JoinGroupResponse(_error_code(failure), member=request.member)
+            return JoinGroupResponse(group_error(failure), member=request.member)
         is_first = not group.members
         circle = client.circle(request.group)
         tokens = "" if circle == client.user else circle
-        owner = MemberOwner(client.connection, client.port.account.name, tokens)
-        reply = self._groups.join((circle, request.group), group, request, owner)
+        owner = MemberOwner(
+            client.connection, client.port.account.name, tokens, client.name, client.address
+        )
+        reply = self.groups.join((circle, request.group), group, request, owner)
         if is_first and not reply.done():
             has_nothing_to_assign = await _has_only_missing_topics(client, request)
             if has_nothing_to_assign and not reply.done():  # The search has taken time.
@@ -145,27 +150,42 @@ class GroupRequests:
     async def sync(self, client: KafkaClient, request: SyncGroupRequest) -> SyncGroupResponse:
         """Wait until the leader of the group has distributed the partitions."""
         try:
-            group, _ = self._find(client, request.group, request.member)
+            group, _ = self.find(client, request.group, request.member)
         except Mq9Error as failure:
-            return SyncGroupResponse(_error_code(failure))
+            return SyncGroupResponse(group_error(failure))
         return await group.sync(request)
 
     def heartbeat(self, client: KafkaClient, request: HeartbeatRequest) -> ErrorResponse:
         """Extend the session of a member."""
         try:
-            group, offsets = self._find(client, request.group, request.member)
+            group, offsets = self.find(client, request.group, request.member)
             offsets.keep()
         except Mq9Error as failure:
-            return ErrorResponse(_error_code(failure))
+            return ErrorResponse(group_error(failure))
         return ErrorResponse(group.check(request.member, request.generation, request.instance))
 
-    def leave(self, client: KafkaClient, request: LeaveGroupRequest) -> ErrorResponse:
-        """Remove a member."""
+    def leave(self, client: KafkaClient, request: LeaveGroupRequest) -> LeaveGroupResponse:
+        """Remove one member or, in later versions, a list of them."""
         try:
-            group, _ = self._find(client, request.group, request.member)
+            if request.members is None:
+                member = LeavingMember(request.member)
+                return LeaveGroupResponse(self._remove(client, request.group, member))
+            left = [
+                LeftMember(*member, self._remove(client, request.group, member))
+                for member in request.members
+            ]
         except Mq9Error as failure:
-            return ErrorResponse(_error_code(failure))
-        return ErrorResponse(group.leave(request.member))
+            return LeaveGroupResponse(group_error(failure))
+        return LeaveGroupResponse(ErrorCode.NONE, left)
+
+    def _remove(self, client: KafkaClient, name: str, leaving: LeavingMember) -> ErrorCode:
+        group, _ = self.find(client, name, leaving.member)
+        instance = group.find_instance(leaving.instance)
+        if instance is None:
+            return group.leave(leaving.member)
+        if leaving.member not in ("", instance.id):
+            return ErrorCode.FENCED_INSTANCE_ID
+        return group.leave(instance.id)
 
     # --- Offsets ----------------------------------------------------------------------------------
 
@@ -175,12 +195,13 @@ class GroupRequests:
         """Store the offsets of the topics that the client may read."""
         errors: dict[Place, ErrorCode] = {}
         offsets: dict[Place, Offset] = {}
+        name = request.group if self._brokers.feature_level >= KAFKA_GROUP_NAMES else ""
         try:
-            group, stored = self._find(client, request.group, request.member)
+            group, stored = self.find(client, request.group, request.member)
             _check_count(request.topics)
             for topic in request.topics:
                 for number, offset, _, metadata in topic.partitions:
-                    row = Offset(offset, metadata or "")
+                    row = Offset(offset, metadata or "", group=name)
                     refusal = _reject_offset(client, topic.name, number, row.metadata)
                     errors[topic.name, number] = refusal
                     if not refusal:
@@ -189,7 +210,7 @@ class GroupRequests:
             if offsets and not failure:
                 await stored.commit(offsets)
         except Mq9Error as raised:
-            failure = _error_code(raised)
+            failure = group_error(raised)
         return OffsetCommitResponse(
             [_topic_errors(topic, failure, errors) for topic in request.topics]
         )
@@ -202,7 +223,7 @@ class GroupRequests:
         offsets: dict[Place, Offset] = {}
         failure = ErrorCode.NONE
         try:
-            _, stored = self._find(client, request.group)
+            _, stored = self.find(client, request.group)
             stored.keep()
             if request.topics is None:
                 topics = _topics_with_offsets(client, stored)
@@ -213,20 +234,20 @@ class GroupRequests:
                 (_stored_name(client, name), number) for name, number in permitted
             )
         except Mq9Error as raised:
-            failure = _error_code(raised)
+            failure = group_error(raised)
         found = []
         for topic in topics:
             name = _stored_name(client, topic.name)
             partitions = []
             for number in topic.partitions:
                 row = offsets.get((name, number), _NO_OFFSET)
-                partitions.append(GroupOffset(number, row.offset, row.metadata, failure))
+                partitions.append(
+                    GroupOffset(number, row.offset, metadata=row.metadata, error=failure)
+                )
             found.append(GroupOffsets(topic.name, partitions))
         return OffsetFetchResponse(found, failure)
 
-    def _find(
-        self, client: KafkaClient, name: str, member: str = ""
-    ) -> tuple[Group, StoredOffsets]:
+    def find(self, client: KafkaClient, name: str, member: str = "") -> tuple[Group, StoredOffsets]:
         """Return a group that this broker coordinates, and its offsets. Raises an Mq9Error.
 
         Groups with the same name are separate: their members for each `KafkaClient.circle`, and
@@ -253,11 +274,11 @@ class GroupRequests:
 
     def _load(self, name: GroupName, partition: Partition, slot: int) -> Group:
         """Return a group, with the members that an earlier coordinator has left for this one."""
-        group = self._groups.find(name, partition)
-        if not self._groups.has(name, group):
+        group = self.groups.find(name, partition)
+        if not self.groups.has(name, group):
             take_members(slot, name, group)
             if group.members:
-                self._groups.add(name, group)
+                self.groups.add(name, group)
         return group
 
 
@@ -297,7 +318,7 @@ def _stored_name(client: KafkaClient, topic: str) -> str:
     return topic if topic == AUDIT else public_address(client.address_of(topic).decode())
 
 
-def _error_code(failure: Mq9Error) -> ErrorCode:
+def group_error(failure: Mq9Error) -> ErrorCode:
     """The Kafka error for a group."""
     if isinstance(failure, UnavailableError):
         return ErrorCode.NOT_COORDINATOR

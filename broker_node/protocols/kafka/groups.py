@@ -49,6 +49,7 @@ T = TypeVar("T")
 
 GroupName = tuple[str, str]  # the `KafkaClient.circle` of its members, and the name
 
+EMPTY: Final = "Empty"  # the state of a group without members
 _NO_GENERATION: Final = -1  # in the OffsetCommit of a client that is no member
 
 
@@ -67,6 +68,9 @@ class MemberOwner(NamedTuple):
     # The digest of its owner tokens, if they decide its circle. Only a JoinGroup has the tokens, so
     # the id of the member carries the digest to its later connections.
     tokens: str = ""
+    # Only DescribeGroups shows these two. After a hand-over, they are empty until the next join.
+    client_name: str = ""
+    host: str = ""
 
 
 def _new_member_id(owner: MemberOwner) -> str:
@@ -127,6 +131,15 @@ class Group:
     def is_stable(self) -> bool:
         return self.is_assigned and not self.is_joining
 
+    @property
+    def state(self) -> str:
+        """Kafka's name for the state."""
+        if not self.members:
+            return EMPTY
+        if self.is_joining:
+            return "PreparingRebalance"
+        return "Stable" if self.is_assigned else "CompletingRebalance"
+
     # --- Requests ---------------------------------------------------------------------------------
 
     def join(
@@ -141,6 +154,7 @@ class Group:
         if member is None:
             former = self.find_instance(request.instance)
             member = Member(_new_member_id(owner), owner, instance=request.instance or "")
+        member.owner = member.owner._replace(client_name=owner.client_name, host=owner.host)
         member.session_s = request.session_ms / 1000
         rebalance_s = max(request.rebalance_ms / 1000, member.session_s)
         member.rebalance_s = min(rebalance_s, KAFKA_SESSION_S_MAX)
@@ -393,6 +407,10 @@ class Groups:
 
     def of_partition(self, partition: Partition) -> dict[GroupName, Group]:
         return {name: each for name, each in self._groups.items() if each.partition is partition}
+
+    def names(self, circle: str) -> list[str]:
+        """Return the names of the groups of a `KafkaClient.circle`."""
+        return [name for its_circle, name in self._groups if its_circle == circle]
 
     def add(self, name: GroupName, group: Group) -> None:
         """Keep a result of `find` for as long as it has members."""

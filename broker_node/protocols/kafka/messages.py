@@ -2,10 +2,10 @@
 
 The order and the annotations of the fields define the bytes, as codec.py explains.
 
-The broker serves the oldest versions that librdkafka, aiokafka, kafka-python and the Java client
-all accept, because they are the simplest. It also serves those that Java consumers with a
-`group.instance.id` need, and the older ones that kafka-go uses without asking. Two rules come from
-the clients:
+The broker offers the oldest versions that librdkafka, aiokafka, kafka-python and the Java client
+all accept, because they are the simplest, and those that Java consumers with a `group.instance.id`
+need. It also serves the versions that kafka-go, Sarama and older releases of aiokafka send without
+asking. Two rules come from the clients:
 
 - Clients use zstd only with Produce 7 and Fetch 10. Produce 8 has the text of an error.
 - The reply to an unknown version of ApiVersions has the layout of version 0. Clients then ask
@@ -16,9 +16,10 @@ from __future__ import annotations
 
 import struct
 from enum import IntEnum
-from typing import Annotated, Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
 from broker_node.protocols.kafka.codec import (
+    NO_TAGS,
     Bool,
     Input,
     Int8,
@@ -33,6 +34,11 @@ from broker_node.protocols.kafka.codec import (
     encode,
 )
 
+T = TypeVar("T")
+
+NO_EPOCH: Final = -1  # of a leader; clients then do not compare epochs
+_NO_OPERATIONS: Final = -(1 << 31)  # The reply does not say what the client may do.
+
 
 class ErrorCode(IntEnum):
     """The error codes of Kafka. Clients retry those that name a leader or a coordinator."""
@@ -43,10 +49,12 @@ class ErrorCode(IntEnum):
     UNKNOWN_TOPIC_OR_PARTITION = 3
     LEADER_NOT_AVAILABLE = 5
     NOT_LEADER_OR_FOLLOWER = 6
+    REQUEST_TIMED_OUT = 7
     MESSAGE_TOO_LARGE = 10
     OFFSET_METADATA_TOO_LARGE = 12
     COORDINATOR_NOT_AVAILABLE = 15
     NOT_COORDINATOR = 16
+    INVALID_TOPIC_EXCEPTION = 17
     NOT_ENOUGH_REPLICAS = 19
     ILLEGAL_GENERATION = 22
     INCONSISTENT_GROUP_PROTOCOL = 23
@@ -57,6 +65,12 @@ class ErrorCode(IntEnum):
     TOPIC_AUTHORIZATION_FAILED = 29
     UNSUPPORTED_SASL_MECHANISM = 33
     UNSUPPORTED_VERSION = 35
+    TOPIC_ALREADY_EXISTS = 36
+    INVALID_PARTITIONS = 37
+    INVALID_REPLICATION_FACTOR = 38
+    INVALID_REPLICA_ASSIGNMENT = 39
+    INVALID_CONFIG = 40
+    INVALID_REQUEST = 42
     POLICY_VIOLATION = 44
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53
     KAFKA_STORAGE_ERROR = 56
@@ -72,20 +86,34 @@ class ErrorCode(IntEnum):
 
 class MetadataRequest(NamedTuple):
     topics: list[str] | None  # None: all
-    may_create: Annotated[Bool, Since(4)] = False
+    may_create: Annotated[Bool, Since(4)] = True
+
+
+class _RequestedTopic(NamedTuple):
+    name: Annotated[str, Unused(10, 16)]  # after the id of the topic
+
+
+class _FlexibleMetadataRequest(NamedTuple):
+    """A `MetadataRequest` in which each name has tagged fields."""
+
+    topics: list[_RequestedTopic] | None
+    may_create: Bool
+    wants_cluster_operations: Bool
+    wants_topic_operations: Bool
 
 
 class BrokerAddress(NamedTuple):
     node: Int32
     host: str
     port: Int32
-    rack: str | None = None
+    rack: Annotated[str | None, Since(1)] = None
 
 
 class PartitionMetadata(NamedTuple):
     error: Int16
     partition: Int32
     leader: Int32  # -1: none
+    leader_epoch: Annotated[Int32, Since(7)]
     replicas: list[Int32]
     in_sync: list[Int32]
     offline: Annotated[list[Int32], Since(5)] = []  # noqa: RUF012  # never changed
@@ -94,20 +122,23 @@ class PartitionMetadata(NamedTuple):
 class TopicMetadata(NamedTuple):
     error: Int16
     name: str
-    is_internal: Bool
+    is_internal: Annotated[Bool, Since(1), Unused(10, 16)]  # after the id of the topic
     partitions: list[PartitionMetadata]
+    operations: Annotated[Int32, Since(8)] = _NO_OPERATIONS
 
 
 class MetadataResponse(NamedTuple):
     brokers: list[BrokerAddress]
     cluster_id: Annotated[str | None, Since(2)]
-    controller: Int32
+    controller: Annotated[Int32, Since(1)]
     topics: list[TopicMetadata]
+    operations: Annotated[Int32, Since(8)] = _NO_OPERATIONS
 
 
 class ListedPartition(NamedTuple):
     partition: Int32
-    time_ms: Int64  # -1: the end, -2: the beginning
+    # after the epoch of the leader; -1: the end, -2: the beginning
+    time_ms: Annotated[Int64, Unused(4, 4)]
 
 
 class ListedTopic(NamedTuple):
@@ -126,6 +157,7 @@ class PartitionOffset(NamedTuple):
     error: Int16
     time_ms: Int64 = -1
     offset: Int64 = -1
+    leader_epoch: Annotated[Int32, Since(4)] = NO_EPOCH
 
 
 class TopicOffsets(NamedTuple):
@@ -169,6 +201,7 @@ class FetchedPartition(NamedTuple):
     stable_offset: Int64 = -1  # the same without open transactions
     # after the first offset; 0 is always valid
     aborted: Annotated[list[AbortedTransaction] | None, Unused(5, 8)] = None
+    preferred_replica: Annotated[Int32, Since(11)] = -1
     records: bytes | None = b""
 
 
@@ -240,11 +273,13 @@ class OffsetFetchTopic(NamedTuple):
 class OffsetFetchRequest(NamedTuple):
     group: str
     topics: list[OffsetFetchTopic] | None  # None: all
+    requires_stable: Annotated[Bool, Since(7)] = False  # Without transactions, all offsets are.
 
 
 class GroupOffset(NamedTuple):
     partition: Int32
     offset: Int64 = -1  # -1: the group has no offset
+    leader_epoch: Annotated[Int32, Since(5)] = NO_EPOCH
     metadata: str | None = ""
     error: Int16 = 0
 
@@ -324,13 +359,157 @@ class HeartbeatRequest(NamedTuple):
     instance: Annotated[str | None, Since(3)] = None
 
 
+class LeavingMember(NamedTuple):
+    member: str  # empty if the instance names it
+    instance: str | None = None
+
+
 class LeaveGroupRequest(NamedTuple):
     group: str
+    member: Annotated[str, Until(2)] = ""
+    members: Annotated[list[LeavingMember] | None, Since(3)] = None
+
+
+class LeftMember(NamedTuple):
     member: str
+    instance: str | None
+    error: Int16
+
+
+class LeaveGroupResponse(NamedTuple):
+    error: Int16
+    members: Annotated[list[LeftMember], Since(3)] = []  # noqa: RUF012  # never changed
 
 
 class ErrorResponse(NamedTuple):
     error: Int16
+
+
+class ListGroupsRequest(NamedTuple):
+    states: Annotated[list[str], Since(4)] = []  # noqa: RUF012  # never changed; empty: all
+
+
+class ListedGroup(NamedTuple):
+    name: str
+    kind: str
+    state: Annotated[str, Since(4)] = ""
+
+
+class ListGroupsResponse(NamedTuple):
+    error: Int16
+    groups: list[ListedGroup]
+
+
+class DescribeGroupsRequest(NamedTuple):
+    groups: list[str]
+    wants_operations: Annotated[Bool, Since(3)] = False
+
+
+class DescribedMember(NamedTuple):
+    member: str
+    instance: Annotated[str | None, Since(4)]
+    client_name: str
+    host: str
+    metadata: bytes
+    assignment: bytes
+
+
+class DescribedGroup(NamedTuple):
+    error: Int16
+    name: str
+    state: str = ""
+    kind: str = ""
+    protocol: str = ""
+    members: list[DescribedMember] = []  # noqa: RUF012  # never changed
+    operations: Annotated[Int32, Since(3)] = _NO_OPERATIONS
+
+
+class DescribeGroupsResponse(NamedTuple):
+    groups: list[DescribedGroup]
+
+
+# --- New topics, and settings ---------------------------------------------------------------------
+
+
+class ReplicaAssignment(NamedTuple):
+    partition: Int32
+    brokers: list[Int32]
+
+
+class NewConfig(NamedTuple):
+    name: str
+    value: str | None
+
+
+class NewTopic(NamedTuple):
+    name: str
+    partitions: Int32 = -1  # -1: the default, also for the replicas
+    replicas: Int16 = -1
+    assignments: list[ReplicaAssignment] = []  # noqa: RUF012  # never changed
+    configs: list[NewConfig] = []  # noqa: RUF012  # never changed
+
+
+class CreateTopicsRequest(NamedTuple):
+    topics: list[NewTopic]
+    timeout_ms: Int32
+    only_validates: Annotated[Bool, Since(1)] = False
+
+
+class CreatedTopic(NamedTuple):
+    name: str
+    error: Int16
+    text: Annotated[str | None, Since(1)] = None
+
+
+class CreateTopicsResponse(NamedTuple):
+    topics: list[CreatedTopic]
+
+
+TOPIC_RESOURCE: Final = 2
+BROKER_RESOURCE: Final = 4
+
+
+class ConfigResource(NamedTuple):
+    kind: Int8
+    name: str
+    keys: list[str] | None = None  # None or empty: all
+
+
+class DescribeConfigsRequest(NamedTuple):
+    resources: list[ConfigResource]
+    wants_synonyms: Annotated[Bool, Since(1)] = False
+
+    @property
+    def topics(self) -> list[str]:
+        return [each.name for each in self.resources if each.kind == TOPIC_RESOURCE]
+
+
+class ConfigSynonym(NamedTuple):
+    name: str
+    value: str | None
+    source: Int8
+
+
+class Config(NamedTuple):
+    name: str
+    value: str | None
+    is_read_only: Bool = True
+    is_default: Annotated[Bool, Until(0)] = True
+    source: Annotated[Int8, Since(1)] = 5  # a default
+    is_sensitive: Bool = False
+    synonyms: Annotated[list[ConfigSynonym], Since(1)] = []  # noqa: RUF012  # never changed
+
+
+class ResourceConfigs(NamedTuple):
+    error: Int16
+    text: str | None
+    kind: Int8
+    name: str
+    configs: list[Config]
+
+
+class DescribeConfigsResponse(NamedTuple):
+    resources: list[ResourceConfigs]
 
 
 # --- Others ---------------------------------------------------------------------------------------
@@ -412,6 +591,9 @@ class ProduceResponse(NamedTuple):
 class InitProducerIdRequest(NamedTuple):
     transaction: str | None
     timeout_ms: Int32
+    # A producer that names its former id gets a new one too.
+    producer: Annotated[Int64, Since(3)] = -1
+    epoch: Annotated[Int16, Since(3)] = -1
 
 
 class InitProducerIdResponse(NamedTuple):
@@ -423,6 +605,9 @@ class InitProducerIdResponse(NamedTuple):
 # --- The table ------------------------------------------------------------------------------------
 
 
+_NEVER: Final = 99  # in place of the first version that has a property
+
+
 class Api(NamedTuple):
     """A kind of request, and the versions that the broker serves."""
 
@@ -430,28 +615,37 @@ class Api(NamedTuple):
     last: int
     request: type[tuple[Any, ...]]
     # From this version on, the reply begins with the time for which the client must pause, which
-    # is always 0. The default means that no version does.
-    throttle_since: int = 99
+    # is always 0.
+    throttle_since: int = _NEVER
+    flexible_since: int = _NEVER
+    # ApiVersions offers no later version, so a client that asks chooses the same one as with
+    # earlier releases. During an upgrade, its requests can be relayed to such a broker.
+    offered_max: int = _NEVER
 
 
 PRODUCE: Final = 0
+METADATA: Final = 3
 API_VERSIONS: Final = 18
 # By Kafka's API key.
 APIS: Final = {
     PRODUCE: Api(3, 8, ProduceRequest),
-    1: Api(4, 10, FetchRequest, throttle_since=1),
-    2: Api(1, 2, ListOffsetsRequest, throttle_since=2),
-    3: Api(1, 5, MetadataRequest, throttle_since=3),
+    1: Api(4, 11, FetchRequest, throttle_since=1, offered_max=10),
+    2: Api(1, 5, ListOffsetsRequest, throttle_since=2, offered_max=2),
+    METADATA: Api(0, 10, MetadataRequest, throttle_since=3, flexible_since=9, offered_max=5),
     8: Api(2, 7, OffsetCommitRequest, throttle_since=3),
-    9: Api(1, 3, OffsetFetchRequest, throttle_since=3),
-    10: Api(0, 1, FindCoordinatorRequest, throttle_since=1),
+    9: Api(1, 7, OffsetFetchRequest, throttle_since=3, flexible_since=6, offered_max=3),
+    10: Api(0, 2, FindCoordinatorRequest, throttle_since=1, offered_max=1),
     11: Api(1, 5, JoinGroupRequest, throttle_since=2),
     12: Api(0, 3, HeartbeatRequest, throttle_since=1),
-    13: Api(0, 1, LeaveGroupRequest, throttle_since=1),
+    13: Api(0, 3, LeaveGroupRequest, throttle_since=1, offered_max=1),
     14: Api(0, 3, SyncGroupRequest, throttle_since=1),
+    15: Api(0, 5, DescribeGroupsRequest, throttle_since=1, flexible_since=5),
+    16: Api(0, 4, ListGroupsRequest, throttle_since=1, flexible_since=3),
     17: Api(0, 1, SaslHandshakeRequest),
-    API_VERSIONS: Api(0, 3, ApiVersionsRequest),
-    22: Api(0, 1, InitProducerIdRequest, throttle_since=0),
+    API_VERSIONS: Api(0, 3, ApiVersionsRequest, flexible_since=3),
+    19: Api(0, 4, CreateTopicsRequest, throttle_since=2),
+    22: Api(0, 4, InitProducerIdRequest, throttle_since=0, flexible_since=2, offered_max=1),
+    32: Api(0, 2, DescribeConfigsRequest, throttle_since=0),
     36: Api(0, 1, SaslAuthenticateRequest),
 }
 
@@ -459,8 +653,7 @@ _HEADER: Final = struct.Struct(">hhi")  # of a request: its API key, version and
 _REPLY: Final = struct.Struct(">ii")  # the size of the rest, and the number of the request
 _NUMBER_BYTES: Final = 4
 _NO_THROTTLE: Final = bytes(4)
-_FLEXIBLE_SINCE: Final = 3  # this version of ApiVersions
-_COMPACT_ROW: Final = struct.Struct(">hhhx")  # the last byte says that there are no tagged fields
+_CLIENT_NAME_BYTES_MAX: Final = 256  # The broker keeps this much for each member of a group.
 
 
 class Request(NamedTuple):
@@ -470,6 +663,11 @@ class Request(NamedTuple):
     version: int
     number: int  # the reply contains it
     body: Any
+    client_name: str = ""  # `client.id`
+
+    @property
+    def is_flexible(self) -> bool:
+        return self.version >= APIS[self.api].flexible_since
 
 
 def parse_request(frame: bytes) -> Request:
@@ -482,33 +680,54 @@ def parse_request(frame: bytes) -> Request:
     if api is None or not api.first <= version <= api.last:
         raise ProtocolError(f"API {key} in version {version}")
     name_bytes = data.length(struct.Struct(">h"), is_nullable=True)
-    data.take(max(0, name_bytes))  # The name of the client is not used.
-    return Request(key, version, number, decode(api.request, version, data))
+    name = data.take(max(0, name_bytes))[:_CLIENT_NAME_BYTES_MAX].decode(errors="replace")
+    return Request(key, version, number, _parse_body(key, version, data), name)
+
+
+def _parse_body(key: int, version: int, data: Input) -> Any:
+    if key == API_VERSIONS:
+        return ApiVersionsRequest()
+    is_flexible = version >= APIS[key].flexible_since
+    if is_flexible:
+        data.skip_tags()  # of the header
+    if key == METADATA and is_flexible:
+        wanted = decode(_FlexibleMetadataRequest, version, data, is_flexible=True)
+        names = None if wanted.topics is None else [topic.name for topic in wanted.topics]
+        return MetadataRequest(names, wanted.may_create)
+    body = decode(APIS[key].request, version, data, is_flexible=is_flexible)
+    if key == METADATA and version == 0 and not body.topics:
+        return MetadataRequest(None)  # This version has no null, so an empty list means all topics.
+    return body
 
 
 def api_versions(request: Request) -> ApiVersionsResponse:
     """Return the reply to ApiVersions. A request of an unknown version has the body None."""
     error = ErrorCode.UNSUPPORTED_VERSION if request.body is None else ErrorCode.NONE
-    return ApiVersionsResponse(
-        error, [ApiVersion(key, api.first, api.last) for key, api in APIS.items()]
-    )
+    offered = [
+        ApiVersion(key, api.first, min(api.last, api.offered_max)) for key, api in APIS.items()
+    ]
+    return ApiVersionsResponse(error, offered)
 
 
 def encode_reply(request: Request, reply: tuple[Any, ...]) -> bytes:
     """The bytes of a reply, with its size and its header. Empty if the client expects none."""
     if request.api == PRODUCE and not request.body.acks:
         return b""
-    if isinstance(reply, ApiVersionsResponse) and request.version >= _FLEXIBLE_SINCE:
-        body = _encode_flexible(reply)
-    else:
-        body = encode(reply, request.version)
-    if request.version >= APIS[request.api].throttle_since:
-        body = _NO_THROTTLE + body
+    body = _reply_start(request) + encode(reply, request.version, is_flexible=request.is_flexible)
     return _REPLY.pack(_NUMBER_BYTES + len(body), request.number) + body
 
 
-def _encode_flexible(reply: ApiVersionsResponse) -> bytes:
-    """Encode a reply in the "flexible" form, in which a list begins with its length plus one."""
-    start = struct.pack(">hB", reply.error, len(reply.apis) + 1)
-    rows = b"".join(_COMPACT_ROW.pack(*row) for row in reply.apis)
-    return start + rows + struct.pack(">ix", reply.throttle_ms)
+def decode_reply(request: Request, kind: type[T], frame: bytes) -> T:
+    """Read a result of `encode_reply`. Raises ProtocolError."""
+    data = Input(frame)
+    data.take(_REPLY.size + len(_reply_start(request)))
+    reply: T = decode(kind, request.version, data, is_flexible=request.is_flexible)
+    return reply
+
+
+def _reply_start(request: Request) -> bytes:
+    """Return the bytes between the number of a reply and its fields."""
+    # A client reads the header of ApiVersions before it knows whether the broker has its version.
+    has_tags = request.is_flexible and request.api != API_VERSIONS
+    has_throttle = request.version >= APIS[request.api].throttle_since
+    return (NO_TAGS if has_tags else b"") + (_NO_THROTTLE if has_throttle else b"")

@@ -61,6 +61,7 @@ class Offset(msgspec.Struct, array_like=True, frozen=True):
     offset: int
     metadata: str = ""
     day: int = 0  # of the commit, counted from 1970
+    group: str = ""  # The key has only a digest of this name. Earlier releases have not stored it.
 
 
 class _Use(NamedTuple):
@@ -267,6 +268,23 @@ def _pack_use(use: _Use) -> bytes:
 def _unpack_use(row: bytes) -> _Use:
     payer, day = divmod(unpack_u64(row), 1 << _DAY_BITS)
     return _Use(day, f"{payer:08x}" if payer else "")
+
+
+def stored_names(partition: Partition, slot: int, user: str) -> Iterator[str]:
+    """Yield the name of each of a user's groups with offsets in a slot, or "" if it is unknown.
+
+    The caller can pause between two groups. Raises an Mq9Error.
+    """
+    store = partition.durable.store
+    uses = kafka_use_range(slot, user.encode())
+    for use_key in store.keys(Table.KAFKA_OFFSET, *uses, KAFKA_GROUPS_PER_SLOT_MAX):
+        partition.check_open()
+        start, stop = kafka_range_of_use(use_key)
+        rows = store.scan(Table.KAFKA_OFFSET, start, stop, KAFKA_OFFSETS_PER_GROUP_MAX)
+        names = (_offsets.decode(verified_payload(key, row)).group for key, row in rows)
+        name = next(filter(None, names), "")
+        is_of_user = kafka_group_key(slot, name.encode(), user.encode()) == start
+        yield name if is_of_user else ""
 
 
 def delete_unused(partition: Partition, slot: int) -> None:

@@ -6,7 +6,8 @@ Behind such an address, a client cannot choose which broker it reaches:
 
 Each request contains all that is known about its client, so the second broker keeps nothing between
 requests. It never passes a request on. If it cannot reply, the first broker processes the request,
-and so tells the client to look for the leader again.
+and so tells the client to look for the leader again. The groups in a ListGroups or a DescribeGroups
+have several coordinators, so the first broker asks each of them, and merges the replies.
 """
 
 from __future__ import annotations
@@ -26,11 +27,19 @@ from broker_node.protocols.kafka.brokers import ADDRESS_FIELD, Brokers, ClusterN
 from broker_node.protocols.kafka.client import ClientState, KafkaClient
 from broker_node.protocols.kafka.codec import ProtocolError
 from broker_node.protocols.kafka.connection import process
+from broker_node.protocols.kafka.group_reports import NO_LIST
 from broker_node.protocols.kafka.messages import (
+    DescribeGroupsRequest,
+    DescribeGroupsResponse,
+    ErrorCode,
     FetchRequest,
     JoinGroupRequest,
+    ListGroupsRequest,
+    ListGroupsResponse,
     ListOffsetsRequest,
     ProduceRequest,
+    Request,
+    decode_reply,
     encode_reply,
     parse_request,
 )
@@ -106,13 +115,13 @@ class KafkaRelay:
 
     # --- The broker of the client -----------------------------------------------------------------
 
-    async def ask(self, connection: Connection, body: Any, frame: bytes) -> bytes | None:
+    async def ask(self, connection: Connection, request: Request, frame: bytes) -> bytes | None:
         """Return the encoded reply of another broker, or None if this broker must reply.
 
         Raises ConnectionError or ProtocolError.
         """
         node = self._node
-        client = connection.client
+        client, body = connection.client, request.body
         others = self._brokers_with_same_address()
         if others:
             self._has_shared_address = True
@@ -121,12 +130,52 @@ class KafkaRelay:
             raise ProtocolError("this broker is cut off from the cluster")
         if not others:
             return None
+        if isinstance(body, ListGroupsRequest):
+            return await self._list_groups(connection, request, frame, others)
+        if isinstance(body, DescribeGroupsRequest):
+            return await self._describe_groups(connection, request, frame, others)
         leader = self._leader(client, body)
         if leader not in others or not self._has_capacity(frame):
             return None
         if isinstance(body, JoinGroupRequest):  # Later requests must bring the same owner tokens.
             client.on_join(body.group, body.protocols)
-        state = client.state(self._brokers.number, getattr(body, "group", ""))
+        return await self._ask_broker(connection, leader, frame, getattr(body, "group", ""))
+
+    async def _list_groups(
+        self, connection: Connection, request: Request, frame: bytes, others: set[str]
+    ) -> bytes:
+        """Return the encoded list of the groups of all brokers with this address."""
+        parts = [await self._server.group_reports.list_groups(connection.client, request.body)]
+        for other in sorted(others):
+            reply = await self._ask_broker(connection, other, frame)
+            parts.append(
+                NO_LIST if reply is None else decode_reply(request, ListGroupsResponse, reply)
+            )
+        if any(part.error for part in parts):
+            return encode_reply(request, NO_LIST)
+        groups = {group.name: group for part in parts for group in part.groups}
+        return encode_reply(request, ListGroupsResponse(ErrorCode.NONE, list(groups.values())))
+
+    async def _describe_groups(
+        self, connection: Connection, request: Request, frame: bytes, others: set[str]
+    ) -> bytes:
+        """Return the encoded descriptions of groups, each from its coordinator."""
+        own = await self._server.group_reports.describe(connection.client, request.body)
+        groups = {group.name: group for group in own.groups}
+        coordinators = {self._node.leader(self._brokers.slot_of_group(name)) for name in groups}
+        for other in sorted(coordinators & others):
+            reply = await self._ask_broker(connection, other, frame)
+            if reply is not None:
+                found = decode_reply(request, DescribeGroupsResponse, reply).groups
+                groups |= {each.name: each for each in found if not each.error}
+        return encode_reply(request, DescribeGroupsResponse(list(groups.values())))
+
+    async def _ask_broker(
+        self, connection: Connection, leader: str, frame: bytes, group: str = ""
+    ) -> bytes | None:
+        """Return the encoded reply of one broker, or None if it has none."""
+        node, client = self._node, connection.client
+        state = client.state(self._brokers.number, group)
         question = _Question(node.node, state, frame)
         reply = self._asked[connection] = asyncio.get_running_loop().create_future()
 
@@ -202,7 +251,7 @@ class KafkaRelay:
             if not client.is_current():
                 raise ProtocolError("the credentials are not valid any more")
             request = parse_request(question.frame)
-            await client.resolve_topics(request.body)
+            await client.on_request(request)
             reply = await process(self._server, client, request.body)
             return msgspec.msgpack.encode(
                 _Answer(encode_reply(request, reply), client.has_read_audit)

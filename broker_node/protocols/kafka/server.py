@@ -31,7 +31,9 @@ from broker_node.protocols.kafka.brokers import Brokers, ClusterNode
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import ProtocolError
 from broker_node.protocols.kafka.connection import Connection
+from broker_node.protocols.kafka.group_reports import GroupReports
 from broker_node.protocols.kafka.group_requests import GroupRequests
+from broker_node.protocols.kafka.new_topics import NewTopics
 from broker_node.protocols.kafka.producers import Producers
 from broker_node.protocols.kafka.relay import KafkaRelay
 from broker_node.protocols.kafka.topic_requests import TopicRequests
@@ -64,9 +66,11 @@ class KafkaServer:
         self.broker = broker
         self.auth = clients.auth
         brokers = Brokers(broker, node, address)
-        self.topics = TopicRequests(broker, brokers, clients.new_id)
+        self.new_topics = NewTopics(broker, brokers)
+        self.topics = TopicRequests(broker, brokers, self.new_topics, clients.new_id)
         self.producers = Producers(broker)
         self.groups = GroupRequests(broker, brokers)
+        self.group_reports = GroupReports(brokers, self.groups, self.topics)
         self.relay = KafkaRelay(self, brokers, node, clients.new_id) if node is not None else None
         self.is_closing = False
         self._clients = clients

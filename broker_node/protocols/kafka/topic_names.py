@@ -8,8 +8,9 @@ afterwards.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from broker_node.core import wait
 from broker_node.protocols.kafka.codec import ProtocolError
@@ -20,6 +21,9 @@ from mq9.protocol.address import public_address
 
 if TYPE_CHECKING:
     from broker_node.core import Broker
+
+# Without access control, a long random word in its address is the protection of a mailbox.
+may_be_secret: Final = re.compile(r"[^._-]{16}").search
 
 
 class TopicNames:

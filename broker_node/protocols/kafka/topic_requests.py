@@ -1,15 +1,14 @@
-"""The requests for topics: Metadata, ListOffsets and Fetch. Each handler returns the reply.
+"""The requests for topics: Metadata, DescribeConfigs, ListOffsets and Fetch.
 
-Any broker answers Metadata, which tells the client who leads its topics. Only that leader answers
-the other two, through a `Topic` of topics.py. Errors belong to single partitions, and do not fail
-the request. A Fetch leases and acknowledges nothing, so one that must wait discards what it has
-read, and reads again when a record arrives.
+Any broker answers the first two. Metadata tells the client who leads its topics, and only that
+leader answers the other two, through a `Topic` of topics.py. Errors belong to single partitions,
+and do not fail the request. A Fetch leases and acknowledges nothing, so one that must wait discards
+what it has read, and reads again when a record arrives.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
 import sys
 from collections.abc import Callable
 from ipaddress import ip_address
@@ -19,7 +18,15 @@ from broker_node.core import ListPage, MailboxFilter, wait
 from broker_node.protocols.kafka.brokers import NO_BROKER, Brokers
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import ProtocolError
+from broker_node.protocols.kafka.configs import broker_configs, topic_configs
 from broker_node.protocols.kafka.messages import (
+    BROKER_RESOURCE,
+    NO_EPOCH,
+    TOPIC_RESOURCE,
+    Config,
+    ConfigResource,
+    DescribeConfigsRequest,
+    DescribeConfigsResponse,
     ErrorCode,
     FetchedPartition,
     FetchedTopic,
@@ -33,10 +40,13 @@ from broker_node.protocols.kafka.messages import (
     MetadataResponse,
     PartitionMetadata,
     PartitionOffset,
+    ResourceConfigs,
     TopicMetadata,
     TopicOffsets,
 )
+from broker_node.protocols.kafka.new_topics import NewTopics
 from broker_node.protocols.kafka.records import Record, encode_batch, encode_gap
+from broker_node.protocols.kafka.topic_names import may_be_secret
 from broker_node.protocols.kafka.topics import AUDIT, Topic, Topics
 from mq9.common.base.shares import network_of
 from mq9.common.config.bounds import internal_bound
@@ -58,8 +68,6 @@ _GATHER_S: Final = 0.05  # the pause of a Fetch that has records, but fewer than
 _LIST_WAIT_S: Final = 5.0
 _LIST_RETRY_S: Final = 0.1
 _NAMES_PER_TURN: Final = internal_bound("kafka.topic_requests.names_per_turn", 256)
-# Without access control, a long random word in its address is the protection of a mailbox.
-_may_be_secret: Final = re.compile(r"[^._-]{16}").search
 
 
 class _Read(NamedTuple):
@@ -83,11 +91,14 @@ def error_code(failure: Mq9Error) -> ErrorCode:
 class TopicRequests:
     """Processes the topic requests of all clients."""
 
-    def __init__(self, broker: Broker, brokers: Brokers, new_id: Callable[[], int]) -> None:
+    def __init__(
+        self, broker: Broker, brokers: Brokers, new_topics: NewTopics, new_id: Callable[[], int]
+    ) -> None:
         """`new_id` returns the id of a new reader, which no connection has."""
         self._broker = broker
         self._brokers = brokers
         self._topics = Topics(broker, brokers)
+        self._new_topics = new_topics
         self._new_id = new_id
 
     # --- Metadata ---------------------------------------------------------------------------------
@@ -101,13 +112,17 @@ class TopicRequests:
         names = await self._list(client) if request.topics is None else request.topics
         # The leaders that have not replied. Each of their topics would otherwise wait for seconds.
         silent: set[int] = set()
-        topics = [
-            await self._describe(client, name, silent, is_listed=request.topics is None)
-            for name in names
-        ]
+        topics = [await self._describe(client, name, silent, request) for name in names]
         return MetadataResponse(
             self._brokers.addresses(), self._brokers.cluster_id, self._brokers.number, topics
         )
+
+    async def known_to(self, client: KafkaClient) -> Callable[[str], bool]:
+        """Return a test of whether a client may learn the name of a topic. Raises ProtocolError."""
+        listed = set(await self._list(client))
+        # Such a client may also know the topics that do not exist now.
+        sees_all = client.port.access is None and _is_local(client.address)
+        return lambda name: name in listed or (sees_all and not may_be_secret(name))
 
     async def _list(self, client: KafkaClient) -> list[str]:
         """Return the topics that the client may know: the audit log, and mailboxes.
@@ -132,7 +147,7 @@ class TopicRequests:
         for count, address in enumerate(addresses + unlisted):
             if count % _NAMES_PER_TURN == 0:
                 await asyncio.sleep(0)  # other clients have their turn
-            if has_grants or address in public or not _may_be_secret(address):
+            if has_grants or address in public or not may_be_secret(address):
                 names.update(dict.fromkeys(_names_of(client, address)))
         return list(names)
 
@@ -167,10 +182,11 @@ class TopicRequests:
         return found
 
     async def _describe(
-        self, client: KafkaClient, name: str, silent: set[int], *, is_listed: bool
+        self, client: KafkaClient, name: str, silent: set[int], request: MetadataRequest
     ) -> TopicMetadata:
         """Return the leaders of a topic. A topic from `_list` is known to exist."""
         await asyncio.sleep(0)  # other clients have their turn
+        is_listed = request.topics is None
         if name == AUDIT:
             leaders = [self._brokers.leader(slot) for slot in range(self._topics.audit_partitions)]
             is_known = is_listed or self._topics.has_audit(client)
@@ -180,8 +196,7 @@ class TopicRequests:
             return _topic_metadata(name, [NO_BROKER])
         try:
             if not is_listed:
-                find = client.find_to_write if client.may_write(name) else client.find
-                await find(name)
+                await self._new_topics.find_or_create(client, name, may_create=request.may_create)
         except UnavailableError:
             # The partition remains, as with Kafka. A group's members would otherwise give it up.
             silent.add(NO_BROKER if leader is None else leader)
@@ -201,6 +216,42 @@ class TopicRequests:
         except Mq9Error:
             return None
         return self._brokers.leader(slot)
+
+    # --- Settings ---------------------------------------------------------------------------------
+
+    async def describe_configs(
+        self, client: KafkaClient, request: DescribeConfigsRequest
+    ) -> DescribeConfigsResponse:
+        """The settings of brokers, and of the topics that the client may read or write."""
+        return DescribeConfigsResponse(
+            [await self._configs_of(client, resource) for resource in request.resources]
+        )
+
+    async def _configs_of(self, client: KafkaClient, resource: ConfigResource) -> ResourceConfigs:
+        await asyncio.sleep(0)  # other clients have their turn
+        kind, name, keys = resource
+        if kind == BROKER_RESOURCE:
+            values = broker_configs(self._broker.settings)
+        elif kind != TOPIC_RESOURCE:
+            text = "only topics and brokers have settings"
+            return ResourceConfigs(ErrorCode.INVALID_REQUEST, text, kind, name, [])
+        elif code := await self._check_exists(client, name):
+            return ResourceConfigs(code, None, kind, name, [])
+        else:
+            values = topic_configs(self._broker.settings, name)
+        configs = [Config(key, value) for key, value in values.items() if not keys or key in keys]
+        return ResourceConfigs(ErrorCode.NONE, None, kind, name, configs)
+
+    async def _check_exists(self, client: KafkaClient, name: str) -> ErrorCode:
+        """Return NONE if a topic exists for this client, and otherwise the error."""
+        if name == AUDIT:
+            is_known = self._topics.has_audit(client)
+            return ErrorCode.NONE if is_known else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+        try:
+            await self._new_topics.find_or_create(client, name, may_create=False)
+        except Mq9Error as failure:
+            return error_code(failure)
+        return ErrorCode.NONE
 
     # --- Offsets ----------------------------------------------------------------------------------
 
@@ -361,7 +412,7 @@ def _topic_metadata(name: str, leaders: list[int]) -> TopicMetadata:
     for number, leader in enumerate(leaders):
         replicas = [leader] if leader != NO_BROKER else []
         error = ErrorCode.NONE if replicas else ErrorCode.LEADER_NOT_AVAILABLE
-        partitions.append(PartitionMetadata(error, number, leader, replicas, replicas))
+        partitions.append(PartitionMetadata(error, number, leader, NO_EPOCH, replicas, replicas))
     return TopicMetadata(ErrorCode.NONE, name, is_internal=False, partitions=partitions)
 
 

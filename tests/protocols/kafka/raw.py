@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import socket
 import struct
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 from crc32c import crc32c
 
-from broker_node.protocols.kafka.codec import Input, decode, encode
+from broker_node.protocols.kafka.codec import NO_TAGS, Input, decode, encode
 from broker_node.protocols.kafka.messages import (
     APIS,
     ProducedPartition,
@@ -16,15 +16,24 @@ from broker_node.protocols.kafka.messages import (
     ProduceRequest,
     ProduceResponse,
     ProduceResult,
+    Request,
+    decode_reply,
 )
 from broker_node.protocols.kafka.records import Record, encode_batch
+
+T = TypeVar("T")
 
 _HEADER = struct.Struct(">ihhih")
 
 
+def _key_of(body: tuple[Any, ...]) -> int:
+    return next(key for key, api in APIS.items() if api.request is type(body))
+
+
 def encode_request(body: tuple[Any, ...], version: int) -> bytes:
-    api = next(key for key, api in APIS.items() if api.request is type(body))
-    content = encode(body, version)
+    api = _key_of(body)
+    is_flexible = version >= APIS[api].flexible_since
+    content = NO_TAGS * is_flexible + encode(body, version, is_flexible=is_flexible)
     return _HEADER.pack(_HEADER.size - 4 + len(content), api, version, 1, -1) + content
 
 
@@ -48,6 +57,12 @@ class RawKafka:
         """The next reply, without its size and its number. Empty if the broker has closed the connection."""
         size = int.from_bytes(self._take(4), "big")
         return self._take(size)[4:] if size else b""
+
+    def call(self, body: tuple[Any, ...], version: int, kind: type[T]) -> T:
+        """Send a request, and return its reply."""
+        self.send(body, version)
+        request = Request(_key_of(body), version, 1, body)
+        return decode_reply(request, kind, bytes(8) + self.receive())
 
     def _take(self, size: int) -> bytes:
         data = b""

@@ -23,6 +23,7 @@ from broker_node.protocols.kafka.messages import (
     FetchTopic,
     GroupProtocol,
     JoinGroupRequest,
+    MetadataRequest,
     OffsetCommitRequest,
     OffsetFetchRequest,
     api_versions,
@@ -110,7 +111,9 @@ def test_incomplete_request_is_rejected(data: bytes) -> None:
 @given(
     st.one_of(
         st.binary(max_size=100),
-        st.builds(frame, st.sampled_from(sorted(APIS)), st.integers(0, 5), st.binary(max_size=200)),
+        st.builds(
+            frame, st.sampled_from(sorted(APIS)), st.integers(0, 11), st.binary(max_size=200)
+        ),
         st.builds(
             lambda data, position, byte: (
                 data[: position % len(data)] + bytes((byte,)) + data[position % len(data) + 1 :]
@@ -180,3 +183,28 @@ def _batches(records: Any) -> Any:
 def test_checksum_covers_everything_after_it() -> None:
     data = encode_gap(41)
     assert struct.unpack_from(">I", data, 17)[0] == crc32c(data[21:])
+
+
+def test_clients_that_ask_are_offered_the_versions_of_earlier_releases() -> None:
+    offered = api_versions(parse_request(frame(API_VERSIONS, 0, b""))).apis
+    last = {each.api: each.last for each in offered}
+    assert [last[key] for key in (1, 2, 3, 9, 10, 13, 22)] == [10, 2, 5, 3, 1, 1, 1]
+
+
+@pytest.mark.parametrize(
+    ("version", "body", "expected"),
+    [
+        (0, bytes(4), MetadataRequest(None)),
+        (1, bytes(4), MetadataRequest([])),
+        (7, b"\0\0\0\1\0\3box\0", MetadataRequest(["box"], may_create=False)),
+        # The header has a tagged field of two bytes.
+        (9, b"\1\7\2ab\2\4box\0\1\0\0\0", MetadataRequest(["box"])),
+        (
+            10,
+            b"\0\2" + bytes(16) + b"\xc9\1" + b"x" * 200 + b"\0\1\0\0\0",
+            MetadataRequest(["x" * 200]),
+        ),
+    ],
+)
+def test_metadata_of_clients_that_do_not_ask(version: int, body: bytes, expected: object) -> None:
+    assert parse_request(frame(3, version, body)).body == expected

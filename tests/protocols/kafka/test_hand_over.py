@@ -22,6 +22,7 @@ from broker_node.protocols.kafka.messages import (
     MetadataRequest,
     SyncGroupRequest,
 )
+from broker_node.protocols.kafka.new_topics import NewTopics
 from broker_node.protocols.kafka.stored_members import delete_abandoned
 from broker_node.protocols.kafka.topic_requests import TopicRequests
 from broker_node.storage.interface import Table
@@ -62,7 +63,9 @@ class KafkaCluster(InProcessCluster):
         for name, each in self.brokers.items():
             brokers = Brokers(each.broker, cast("ClusterNode", KafkaNode(each)), "")
             self.groups[name] = GroupRequests(each.broker, brokers)
-            self.topics[name] = TopicRequests(each.broker, brokers, lambda: 0)
+            self.topics[name] = TopicRequests(
+                each.broker, brokers, NewTopics(each.broker, brokers), lambda: 0
+            )
 
     def connect(self, node: str) -> KafkaClient:
         if node not in self._connections:

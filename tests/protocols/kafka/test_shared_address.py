@@ -17,6 +17,7 @@ from mq9.access.identities import new_api_key
 from tests.cluster.processes import Cluster
 from tests.cluster.without_storage import ONE_COPY, linked, start
 from tests.meta.cluster import until
+from tests.protocols.kafka.admin import commit, create, described, listed
 from tests.protocols.kafka.clients import READERS, ConfluentReader, leaves_sockets
 from tests.protocols.kafka.clusters import BOXES, RoundRobin, created_mailboxes, spread
 from tests.protocols.kafka.raw import RawKafka
@@ -51,6 +52,22 @@ def fetch(client: RawKafka, topic: str) -> Any:
         -1, 0, 0, 1000, 0, [kafka.FetchTopic(topic, [kafka.FetchPartition(0, 0, 1000)])]
     )
     return call(client, request, 4, kafka.FetchResponse).topics[0].partitions[0]
+
+
+async def test_each_broker_creates_topics_and_reports_all_groups(balancer: RoundRobin) -> None:
+    def check() -> None:
+        for number, broker in enumerate(balancer.cluster.running):
+            with RawKafka(broker.kafka_address) as client:
+                assert create(client, kafka.NewTopic(f"new-{number}", 1, 3)).error == ErrorCode.NONE
+                assert (
+                    create(client, kafka.NewTopic("new-0")).error == ErrorCode.TOPIC_ALREADY_EXISTS
+                )
+                for group in BOXES:
+                    assert commit(client, group, "new-0") == ErrorCode.NONE
+                assert listed(client) == sorted(BOXES)
+                assert [each.state for each in described(client, *BOXES)] == ["Empty"] * len(BOXES)
+
+    await asyncio.to_thread(check)
 
 
 async def test_groups_read_and_continue_until_too_few_brokers_run(balancer: RoundRobin) -> None:

@@ -1,7 +1,7 @@
 """Compares Kafka with mq9. It needs Java 17 and Maven, which downloads Kafka.
 
 python -m tests.protocols.kafka.differential --runs 1000 [--seed 1]
-python -m tests.protocols.kafka.differential --runs 50 --record       writes recorded.txt, which the test uses
+python -m tests.protocols.kafka.differential --runs 50 --record       writes the recordings, which the test uses
 """
 
 from __future__ import annotations
@@ -15,18 +15,23 @@ from pathlib import Path
 
 from tests.protocols.amqp.differential.recordings import digest_of
 from tests.protocols.kafka.differential import real_kafka
-from tests.protocols.kafka.differential.recordings import RECORDED, TOPIC, own_broker
+from tests.protocols.kafka.differential.administration import administer
+from tests.protocols.kafka.differential.recordings import (
+    RECORDED,
+    RECORDED_ADMINISTRATION,
+    TOPIC,
+    own_broker,
+)
 from tests.protocols.kafka.differential.sequence import BYTES_MAX, Sequence
 from tests.protocols.kafka.raw import RawKafka
 from tests.protocols.kafka.records import records, write
 
 
-def compare(real: RawKafka, own: RawKafka, seed: int) -> str | None:
+def compare(name: str, expected: list[str], found: list[str]) -> str | None:
     """The digest of the result; None if the brokers differ."""
-    expected, found = Sequence(real, TOPIC, seed).run(), Sequence(own, TOPIC, seed).run()
     for number, (first, second) in enumerate(zip_longest(expected, found)):
         if first != second:
-            sys.stdout.write(f"seed {seed}, line {number}\n  Kafka {first}\n  mq9   {second}\n")
+            sys.stdout.write(f"{name}, line {number}\n  Kafka {first}\n  mq9   {second}\n")
             return None
     return digest_of(expected)
 
@@ -49,12 +54,16 @@ def main() -> int:
             stack.enter_context(own_broker(directory)),
         )
         digests = [
-            compare(real, own, seed) for seed in range(options.seed, options.seed + options.runs)
+            compare(f"seed {seed}", *(Sequence(each, TOPIC, seed).run() for each in (real, own)))
+            for seed in range(options.seed, options.seed + options.runs)
         ]
+        admin = compare("administration", administer(real, TOPIC), administer(own, TOPIC))
+    sys.stdout.write(f"the administration {'is equal' if admin else 'differs'}\n")
     sys.stdout.write(f"{digests.count(None)} of {len(digests)} sequences differ\n")
-    if options.record and None not in digests:
+    if options.record and None not in digests and admin:
+        RECORDED_ADMINISTRATION.write_text(f"{admin}\n")
         RECORDED.write_text("".join(f"{digest}\n" for digest in digests))
-    return int(None in digests)
+    return int(None in digests or not admin)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The real Kafka, from its packages for Maven: the reference for the behaviour towards producers."""
+"""The real Kafka, from its packages for Maven: the reference for the replies of mq9."""
 
 from __future__ import annotations
 
@@ -28,6 +28,9 @@ node.id=1
 controller.quorum.voters=1@127.0.0.1:{controller}
 listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller}
 controller.listener.names=CONTROLLER
+offsets.topic.replication.factor=1
+offsets.topic.num.partitions=1
+group.initial.rebalance.delay.ms=0
 log.dirs={data}
 message.max.bytes={batch_bytes}
 """

@@ -11,6 +11,7 @@ from tests.protocols.kafka.raw import RawKafka
 from tests.support.server import ServerProcess
 
 RECORDED = Path(__file__).with_name("recorded.txt")  # line n has the digest for the seed n
+RECORDED_ADMINISTRATION = RECORDED.with_name("recorded_administration.txt")
 TOPIC = "compared"
 
 

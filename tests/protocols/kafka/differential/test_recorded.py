@@ -7,7 +7,13 @@ from pathlib import Path
 import pytest
 
 from tests.protocols.amqp.differential.recordings import digest_of
-from tests.protocols.kafka.differential.recordings import RECORDED, TOPIC, own_broker
+from tests.protocols.kafka.differential.administration import administer
+from tests.protocols.kafka.differential.recordings import (
+    RECORDED,
+    RECORDED_ADMINISTRATION,
+    TOPIC,
+    own_broker,
+)
 from tests.protocols.kafka.differential.sequence import Sequence
 
 
@@ -17,3 +23,5 @@ def test_results_equal_those_of_kafka(tmp_path: Path) -> None:
         for seed, digest in enumerate(RECORDED.read_text().split(), 1):
             lines = Sequence(client, TOPIC, seed).run()
             assert digest_of(lines) == digest, "\n".join([f"seed {seed}", *lines])
+        lines = administer(client, TOPIC)
+        assert digest_of(lines) == RECORDED_ADMINISTRATION.read_text().strip(), "\n".join(lines)
