@@ -33,6 +33,9 @@ func unmarshal(data []byte, into any) error {
 			err = unmarshalExact(data, into)
 		}
 	}
+	if err == nil {
+		warnOfOtherSpellings(data, kind)
+	}
 	if err == nil && hasLargeNumber(data) {
 		warnIfRounded(data, kind)
 		warnIfAnyRounds(data, kind)

@@ -181,6 +181,21 @@ func (t *RunningTask) Progress(ctx context.Context, value any) error {
 	}
 }
 
+// IsReplaying reports whether the function repeats code that an earlier run has passed, so that a
+// logger can be silent. Only use it for output: a replay must make the same calls as the first run.
+func (t *RunningTask) IsReplaying() (isReplaying bool) {
+	if t.taskState == nil || t.step != nil { // The function of a step never replays.
+		return false
+	}
+	run := t.run.Load()
+	if run == nil {
+		return false
+	}
+	isAhead := func(answer *askedQuestion) bool { return !answer.isUsed && !answer.isSaved }
+	run.locked(func() { isReplaying = slices.ContainsFunc(t.stored.answered, isAhead) })
+	return run.isRepeating() || isReplaying && !run.isDurable()
+}
+
 // --- For the calls of the function ----------------------------------------------------------------------------------
 
 func (t *RunningTask) openRun() *taskRun {

@@ -4,11 +4,19 @@ package mq9
 // zero in silence, although the key may be meant for it.
 
 import (
+	"bytes"
 	"fmt"
+	"log/slog"
 	"maps"
 	"reflect"
 	"slices"
 	"strings"
+	"sync"
+)
+
+var (
+	spellingsByType  sync.Map
+	misspelledFields sync.Map // The log has a warning about each.
 )
 
 // unmatched returns the fields that an object lacks, and its keys that fill no field.
@@ -40,4 +48,79 @@ func refuseTypingError(value any, kind reflect.Type) (any, error) {
 		strings.Join(missing, ", "),
 		strings.Join(unknown, ", "),
 	)
+}
+
+// folded is the same for names that differ only in case or underscores.
+func folded(name string) string { return strings.ToLower(strings.ReplaceAll(name, "_", "")) }
+
+// warnOfOtherSpellings names each field that stays zero although a key spells it in another way.
+// It is no error, and the key is not taken, because open tasks have already acted on the zero.
+func warnOfOtherSpellings(data []byte, kind reflect.Type) {
+	if !mayHaveOtherSpelling(data, kind) {
+		return
+	}
+	_, _ = rewriteParts(data, kind, "value", func(value any, kind reflect.Type) (any, error) {
+		missing, unknown := unmatched(value, kind)
+		for _, field := range missing {
+			for _, key := range unknown {
+				if folded(key) == folded(field) {
+					warnOfSpelling(kind, field, key)
+				}
+			}
+		}
+		return value, nil
+	})
+}
+
+func warnOfSpelling(kind reflect.Type, field, key string) {
+	if _, isKnown := misspelledFields.LoadOrStore([2]any{kind, field}, true); !isKnown {
+		const text = "mq9: a field stays zero, because a key spells it differently: add a json tag"
+		slog.Warn(text, "type", kind, "field", field, "key", key)
+	}
+}
+
+// mayHaveOtherSpelling spares most values a second decoding. It takes each text between two quotes
+// for a key.
+func mayHaveOtherSpelling(data []byte, kind reflect.Type) bool {
+	names := spellingsIn(kind)
+	for rest := data; len(names) > 0 && len(rest) > 0; {
+		var text []byte
+		text, rest, _ = bytes.Cut(rest, []byte(`"`))
+		if !bytes.HasPrefix(bytes.TrimLeft(rest, " \t\r\n"), []byte(":")) {
+			continue
+		}
+		key := string(text)
+		differs := func(name string) bool { return !strings.EqualFold(name, key) }
+		if slices.ContainsFunc(names[folded(key)], differs) {
+			return true
+		}
+	}
+	return false
+}
+
+// spellingsIn returns the names of all fields in a type, at any depth, by their folded form.
+func spellingsIn(kind reflect.Type) map[string][]string {
+	if known, isKnown := spellingsByType.Load(kind); isKnown {
+		return known.(map[string][]string)
+	}
+	names := map[string][]string{}
+	addSpellings(names, kind, map[reflect.Type]bool{})
+	spellingsByType.Store(kind, names)
+	return names
+}
+
+func addSpellings(names map[string][]string, kind reflect.Type, seen map[reflect.Type]bool) {
+	if seen[kind] {
+		return
+	}
+	seen[kind] = true
+	switch kind.Kind() {
+	case reflect.Pointer, reflect.Slice, reflect.Array, reflect.Map:
+		addSpellings(names, kind.Elem(), seen)
+	case reflect.Struct:
+		for _, field := range jsonFields(kind) {
+			names[folded(field.Name)] = append(names[folded(field.Name)], field.Name)
+			addSpellings(names, field.Type, seen)
+		}
+	}
 }

@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -28,7 +29,7 @@ const (
 //	returns another error               with Attempts: tries again after a pause, and at last returns a *TaskFailed that wraps it.
 //	                                    Without: returns this error. If the caller handles it, a replay gets it too.
 //	                                    If it ends the attempt, the next one tries again
-//	panics                              with RetryPanics: as for an error. Without: the panic continues
+//	panics                              the panic continues, and counts as one of the Attempts
 type StepFunc[T any] func(ctx context.Context, task *RunningTask) (T, error)
 
 // StepOptions are the options of StepWith and RunningTask.OnAbort.
@@ -42,7 +43,7 @@ type StepOptions struct {
 	RetryDelay []time.Duration
 	// Timeout cancels the context of each try after this time.
 	Timeout time.Duration
-	// RetryPanics makes a panic one of the Attempts. Otherwise it continues in the caller of the step.
+	// RetryPanics treats a panic as an error of the try, so that it does not reach the caller of the step.
 	RetryPanics bool
 }
 
@@ -192,6 +193,8 @@ type storedTry struct {
 	key         string
 	subtaskKeys sync.Map // see freeKey
 	source      partSource
+	// The Attempts of a step inside it that has panicked. That step has no rows to count its tries.
+	nestedAttempts atomic.Int64
 	// The lock of the task protects these:
 	sends    []*pendingSend
 	hasEnded bool
@@ -261,6 +264,9 @@ func (s *runningStep) tryUntilEnded() error {
 		s.sharesKey = !first.HasNestedKeys
 	}
 	failures = filter(failures, func(each *row) bool { return each.Number > s.run.store.retriedAt })
+	if count := len(failures); count > 0 && failures[count-1].Ref == lastTry {
+		return s.endAfterPanic(failures[count-1])
+	}
 	for number := len(failures) + 1; call.record.ended == nil; number++ {
 		if number > 1 {
 			if err := call.sleepUntil(call.record.lastRow().DueMs); err != nil {
@@ -299,6 +305,14 @@ func (s *runningStep) try(ctx context.Context, number int) error {
 		sharesKey: s.sharesKey,
 	}, time.Now()
 	endRunning := s.run.showRunning(s.call.Name)
+	defer func() {
+		if reason := recover(); reason != nil {
+			endRunning()
+			s.task.output.withdraw(&scope.source)
+			s.countPanic(reason, scope, number)
+			panic(reason)
+		}
+	}()
 	value, err := s.callFunction(ctx, scope.withKey(scope.key), number)
 	endRunning()
 	s.run.onTried(stepDuration{s.call.Name, time.Since(started)})
@@ -416,7 +430,14 @@ func (s *runningStep) callFunction(
 }
 
 // callGuarded makes a panic a failed try, if the program has asked for it.
-func (s *runningStep) callGuarded(ctx context.Context, task *RunningTask) (_ any, err error) {
+func (s *runningStep) callGuarded(ctx context.Context, task *RunningTask) (result any, err error) {
+	hasReturned := false
+	defer func() {
+		isNested := s.call == nil && task.step != nil
+		if isNested && !hasReturned && !s.RetryPanics && s.Attempts > 0 {
+			task.step.nestedAttempts.CompareAndSwap(0, int64(s.Attempts))
+		}
+	}()
 	if s.RetryPanics {
 		defer func() {
 			if reason := recover(); reason != nil {
@@ -424,7 +445,9 @@ func (s *runningStep) callGuarded(ctx context.Context, task *RunningTask) (_ any
 			}
 		}()
 	}
-	return s.function(ctx, task)
+	result, err = s.function(ctx, task)
+	hasReturned = true
+	return result, err
 }
 
 // withCancellation adds the error of a canceled context to that of a step inside a form. The form

@@ -3,11 +3,13 @@ package mq9
 // Large numbers, declared types, and the errors of steps. These tests need no broker.
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"log"
+	"log/slog"
 	"reflect"
 	"runtime"
 	"strings"
@@ -299,4 +301,76 @@ func TestPanicIsAFailedTry(t *testing.T) {
 		}, "", Script{})
 		expectEqual(t, []any{outcome.State, tries}, []any{state, attempts})
 	}
+}
+
+// asWorker does what a worker does with a panic: the task gets another attempt.
+func asWorker(function WorkFunc) WorkFunc {
+	return func(ctx context.Context, task *RunningTask) (_ any, err error) {
+		defer func() {
+			if recover() != nil {
+				err = &RetryLater{Delay: time.Hour}
+			}
+		}()
+		return function(ctx, task)
+	}
+}
+
+func TestEachPanicCountsAsATry(t *testing.T) {
+	for _, attempts := range []int{1, 3} {
+		tries, options := 0, StepOptions{Attempts: attempts}
+		broken := func(context.Context, *RunningTask) (int, error) { tries++; panic("no map") }
+		direct := func(ctx context.Context, _ *RunningTask) (any, error) {
+			return StepWith(ctx, "card", broken, options)
+		}
+		nested := func(ctx context.Context, _ *RunningTask) (any, error) { return Step(ctx, "pay", direct) }
+		item := func(ctx context.Context, _ int) (any, error) { return direct(ctx, nil) }
+		inMap := func(ctx context.Context, _ *RunningTask) (any, error) {
+			return Map(ctx, "cards", []int{1}, item, MapOptions[int]{})
+		}
+		for _, function := range []WorkFunc{direct, nested, inMap} {
+			tries = 0
+			outcome := mustSimulate(t, asWorker(function), "", Script{})
+			hasReason := strings.Contains(outcome.Reason, "no map")
+			expectEqual(t, []any{outcome.State, tries, hasReason}, []any{"failed", attempts, true})
+		}
+	}
+}
+
+func TestRecoveredPanicReplays(t *testing.T) {
+	tries := 0
+	broken := func(context.Context, *RunningTask) (int, error) { tries++; panic("no map") }
+	hasPanicked := func(ctx context.Context) (hasPanicked bool) {
+		defer func() { hasPanicked = recover() != nil }()
+		_, _ = StepWith(ctx, "card", broken, StepOptions{Attempts: 1})
+		return false
+	}
+	outcome := mustSimulate(t, func(ctx context.Context, task *RunningTask) (any, error) {
+		return hasPanicked(ctx), task.Sleep(ctx, "later", time.Hour)
+	}, "", Script{})
+	expectEqual(t, []any{outcome.Result, tries}, []any{true, 1})
+}
+
+func TestOtherSpellingOfAFieldIsNamedOnce(t *testing.T) {
+	var logged bytes.Buffer
+	defer slog.SetDefault(slog.Default())
+	slog.SetDefault(slog.New(slog.NewTextHandler(&logged, nil)))
+	var order struct {
+		Lines []struct {
+			UnitPrice int
+			DryRun    bool `json:"dry_run"`
+		}
+	}
+	misspelledFields.Clear()
+	for _, line := range []string{
+		`{"UNITPRICE":1,"other_key":2}`,
+		`{"unitPrice":1,"unit_price":2}`,
+	} {
+		expectEqual(t, decodeInto([]byte(`{"lines":[`+line+`]}`), &order), nil)
+	}
+	expectEqual(t, logged.String(), "")
+	for range 2 {
+		expectEqual(t, decodeInto([]byte(`{"lines":[{"unit_price" : 5,"dryRun":true}]}`), &order), nil)
+	}
+	expectEqual(t, strings.Count(logged.String(), "field=UnitPrice key=unit_price"), 1)
+	expectEqual(t, strings.Count(logged.String(), "field=dry_run key=dryRun"), 1)
 }

@@ -17,6 +17,18 @@ type Order struct {
 	Items   []string  `json:"items"`
 }
 
+type Cart struct {
+	DryRun  bool     `json:"dry_run"`
+	Tags    []string `json:"tags"`
+	Payment Payment  `json:"payment"`
+}
+
+type Payment struct {
+	Kind   string `json:"kind"`
+	Digits string `json:"digits,omitempty"`
+	Owner  string `json:"owner,omitempty"`
+}
+
 func echo[T any](ctx context.Context, task *mq9.RunningTask, input T) (any, error) {
 	step, err := mq9.Step(ctx, "step", func(context.Context, *mq9.RunningTask) (T, error) {
 		return input, nil
@@ -66,5 +78,6 @@ func main() {
 	}
 	serve[any](client, "any")
 	serve[Order](client, "order")
+	serve[Cart](client, "cart")
 	select {}
 }

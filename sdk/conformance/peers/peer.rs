@@ -1,4 +1,6 @@
 //! The peer of test_value_pairs.py in Rust.
+use std::collections::HashSet;
+
 use mq9::{Client, Error, RunningTask, Worker};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
@@ -12,7 +14,23 @@ struct Order {
     items: Vec<String>,
 }
 
+#[derive(Clone, Deserialize, Serialize)]
+struct Cart {
+    #[serde(default)]
+    dry_run: bool,
+    tags: HashSet<String>,
+    payment: Payment,
+}
+
+#[derive(Clone, Deserialize, Serialize)]
+#[serde(tag = "kind", rename_all = "lowercase")]
+enum Payment {
+    Card { digits: String },
+    Wallet { owner: String },
+}
+
 trait Data: Clone + DeserializeOwned + Serialize + Send + Sync + 'static {}
+impl Data for Cart {}
 impl Data for Order {}
 impl Data for Value {}
 
@@ -56,5 +74,6 @@ async fn main() -> Result<(), Error> {
     let client = mq9::connect("").await?;
     let _untyped = serve::<Value>(&client, "any");
     let _typed = serve::<Order>(&client, "order");
+    let _carts = serve::<Cart>(&client, "cart");
     std::future::pending().await
 }

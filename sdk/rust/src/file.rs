@@ -24,6 +24,7 @@ use crate::message::not_json;
 use crate::objects::file_error;
 use crate::reference::Reference;
 use crate::sealing::new_id;
+use crate::sets::Sorted;
 
 pub(crate) const ONLY_IN_TASKS: &str =
     "a file can only be in the payload of `submit` or `call`, or in the result of a function";
@@ -201,13 +202,13 @@ impl<T> Drop for Restore<T> {
 pub(crate) fn finding_files<'a, V: Serialize + ?Sized, T>(
     value: &'a V,
     name: &str,
-    encode: fn(&'a V) -> serde_json::Result<T>,
+    encode: fn(&Sorted<&'a V>) -> serde_json::Result<T>,
 ) -> (Result<T, Error>, Vec<File>) {
     let _restore = Restore(&FOUND, FOUND.replace(Some(Vec::new())));
     let checked = check(value, name);
     FOUND.set(Some(Vec::new())); // the check has visited them too
     (
-        checked.and_then(|()| encode(value).map_err(not_json)),
+        checked.and_then(|()| encode(&Sorted(value)).map_err(not_json)),
         FOUND.take().unwrap_or_default(),
     )
 }

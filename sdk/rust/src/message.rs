@@ -29,6 +29,7 @@ use crate::missing_keys;
 use crate::options::{AckOptions, Nack, Reply};
 use crate::reference::too_large;
 use crate::sealing::{Head, without_content};
+use crate::sets::Sorted;
 use crate::typed;
 use crate::values::{Decoded, type_of_json, type_of_text};
 
@@ -159,7 +160,7 @@ impl Json {
     /// Converts a value to JSON. An error calls the value `name`.
     pub(crate) fn named<T: Serialize + ?Sized>(value: &T, name: &str) -> Result<Self, Error> {
         check(value, name)?;
-        long_numbers::to_value(value)
+        long_numbers::to_value(&Sorted(value))
             .map(Self::plain)
             .map_err(not_json)
     }

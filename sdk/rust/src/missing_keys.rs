@@ -4,7 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::cleanup::CLEANUP_OF;
 use crate::errors::Error;
@@ -12,7 +12,7 @@ use crate::message::Message;
 use crate::replay::calls::Difference;
 use crate::run::Run;
 use crate::task_link::Link;
-use crate::wire::{header, list};
+use crate::wire::header;
 
 // The reasons of NOT_SEALED that other keys can remove.
 pub(crate) const NO_KEYS: &str =
@@ -70,21 +70,11 @@ impl Link {
 
     /// If the child with this key exists, an error would select a fallback beside it.
     pub async fn need_key_if_started(&self, key: &str) -> Result<(), Error> {
-        let mut after = Value::Null;
-        loop {
-            let fields = json!({"after": after});
-            let mut page = self
-                .read("TASK.TREE", &self.task, fields, Duration::ZERO)
-                .await?;
-            let is_child = |node: &Value| node["key"] == key && node["parent"] == "";
-            if list(&page["tasks"]).iter().any(is_child) {
-                self.need_recipients();
-            }
-            after = page["next"].take();
-            if after.is_null() {
-                return Ok(());
-            }
+        let is_child = |node: &Value| node["key"] == key && node["parent"] == "";
+        if self.tree().await?.iter().any(is_child) {
+            self.need_recipients();
         }
+        Ok(())
     }
 }
 

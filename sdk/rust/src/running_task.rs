@@ -85,6 +85,13 @@ impl RunningTask {
         self.link().own_call(run.save(value).await)
     }
 
+    /// Whether the function repeats code that an earlier run has passed, so that a logger can be
+    /// silent. Only use it for output: a replay must make the same calls as the first run.
+    pub fn is_replaying(&self) -> bool {
+        let Scope { run, step, .. } = self.scope();
+        step.is_none() && (run.is_repeating() || run.is_before_answer())
+    }
+
     /// Tell everyone who watches the task how far it is. The value is anything that JSON can represent.
     pub async fn progress<T: Serialize + ?Sized>(&self, value: &T) -> Result<(), Error> {
         let (link, run) = (self.link(), self.scope().run);

@@ -29,7 +29,8 @@ use crate::message::{Json, Payload, Priority, public_address};
 use crate::objects::DRY_RUN;
 use crate::options::{Reply, SendMessage, SendOptions};
 use crate::reference::Reference;
-use crate::replay::calls::Call;
+use crate::reordered_subtasks::{EarlierChild, Wanted};
+use crate::replay::calls::{Call, Difference};
 use crate::replay::journal::{Began, Record};
 use crate::retry::either;
 use crate::routing::{NO_AGENT, check_unsealed, is_capability, recipient_name, selection_of};
@@ -47,6 +48,7 @@ use crate::values::{Decoded, TYPE};
 use crate::waits::{Wait, Work, run_has_ended};
 use crate::wire::{SendItem, short_reason, text, unix_ms};
 
+pub(crate) const DIGEST_DIGITS: usize = 32; // of the hash of a payload
 const FIRST_CHECK: Duration = Duration::from_millis(50); // most parents have ended before they would ask the broker
 const CHECK_MAX: Duration = Duration::from_secs(1);
 
@@ -127,11 +129,18 @@ pub(crate) struct Children {
     last_number: Option<i64>,        // of those with a name
     is_watched: bool,
     refusals: HashMap<(String, String), usize>, // by mailbox and input
-    /// The error for a result that has not had its type.
+    /// The error for an input or a result that has not had its type.
     pub misfit: Option<String>,
+    /// What the broker has listed, if this run has asked.
+    pub earlier: Option<Vec<EarlierChild>>,
 }
 
 impl Children {
+    /// Whether a call of this run has the child with this key.
+    pub fn has_key(&self, mailbox: &str, key: &str) -> bool {
+        self.keys.contains(&(mailbox.into(), key.into()))
+    }
+
     pub fn on_saved(&mut self) {
         self.keys.clear();
         self.refusals.clear();
@@ -244,7 +253,7 @@ async fn submit(
             None => call.args = argument_digests(run.secret(), "payload", &input.into()),
         }
     }
-    let stem = name.unwrap_or_else(|| hex_digest(&data, 32)) + &selection;
+    let stem = name.unwrap_or_else(|| hex_digest(&data, DIGEST_DIGITS)) + &selection;
     if call.exact && options.msg_id.is_none() {
         call.began.child.clone_from(&stem);
     }
@@ -305,6 +314,9 @@ impl Submission {
             record.rows.push(Arc::new(row.clone()));
             call.write(row, Extras::default()).await?;
         }
+        if !record.began.child.is_empty() {
+            self.pause_if_reordered(call, &record.began.child).await?;
+        }
         let pass = if call.run.is_before_answer() {
             Pass::Replay
         } else {
@@ -325,6 +337,26 @@ impl Submission {
             Err(failure) => return Err(failure),
         }
         Ok(())
+    }
+
+    /// This does not return if an earlier run may have started the same child under another key.
+    async fn pause_if_reordered(&self, call: &Execution, stem: &str) -> Result<(), Error> {
+        let wanted = Wanted {
+            to: &self.to,
+            mailbox: &self.mailbox,
+            payload: self.payload.bytes()?,
+            stem,
+        };
+        if !Box::pin(call.run.has_reordered_child(wanted)).await? {
+            return Ok(());
+        }
+        call.run.waits.become_durable(); // Only such a run can pause.
+        call.run.change(|state| {
+            let mismatch = Difference::Changed.between(None, state.machine.calls.get(&call.id));
+            let detail = "an earlier subtask has the same items in another order: sort the lists of the payload";
+            state.paused.get_or_insert(mismatch.because(detail));
+        });
+        call.begin_new_work().await
     }
 
     /// Inside a step, there is no record.
@@ -548,7 +580,7 @@ fn with_used_keys<T>(scope: &Scope, change: impl FnOnce(&mut HashSet<(String, St
 
 /// Returns bytes for a payload that depend neither on the order of a `HashMap` nor on the ids of
 /// uploads, which are random.
-fn stable_bytes(payload: &[u8]) -> Vec<u8> {
+pub(crate) fn stable_bytes(payload: &[u8]) -> Vec<u8> {
     let Ok(mut value) = serde_json::from_slice::<Value>(payload) else {
         return payload.into();
     };

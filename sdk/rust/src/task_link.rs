@@ -33,7 +33,7 @@ use crate::spans::{Context, Span};
 use crate::task::{GENERATION_MAX, TASK_WAIT};
 use crate::time_limits::TimeLimit;
 use crate::values::{JSON, TEXT};
-use crate::wire::{VALUES, milliseconds, short_reason};
+use crate::wire::{VALUES, list, milliseconds, short_reason};
 
 const REFERENCE_BYTES: usize = 1024; // a smaller snapshot gains nothing as an object
 const SPACE_WAIT: Duration = Duration::from_secs(3600); // for a broker that cannot store finished work
@@ -572,6 +572,22 @@ impl Link {
             Duration::ZERO,
         )
         .await
+    }
+
+    /// The nodes of the task and of all its descendants.
+    pub async fn tree(&self) -> Result<Vec<Value>, Error> {
+        let (mut nodes, mut after) = (Vec::new(), Value::Null);
+        loop {
+            let fields = json!({"after": after});
+            let mut page = self
+                .read("TASK.TREE", &self.task, fields, Duration::ZERO)
+                .await?;
+            nodes.extend_from_slice(list(&page["tasks"]));
+            after = page["next"].take();
+            if after.is_null() {
+                return Ok(nodes);
+            }
+        }
     }
 
     /// The address of a subtask, which must never change. For a name in another cluster, this

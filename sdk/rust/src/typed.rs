@@ -26,7 +26,11 @@ const FLOAT_CHARS_MAX: usize = 7; // an `f32` keeps every integer of this length
 
 /// Converts a value, which can have long numbers.
 pub(crate) fn from_value<T: DeserializeOwned>(value: &Value) -> Result<T, Misfit> {
-    read(value).0
+    let (result, gaps) = read(value);
+    if result.is_ok() {
+        gaps.iter().for_each(Gap::warn_of_other_spellings);
+    }
+    result
 }
 
 /// Like `from_value`. It also returns the objects that lack a field beside an unknown key.
@@ -76,14 +80,18 @@ pub(crate) fn from_slice<T: DeserializeOwned>(json: &[u8]) -> Result<T, Misfit> 
     let direct = serde_json::from_slice(json).map_err(Misfit::custom);
     let mut at_risk = long_numbers::long_or_scaled(json, FLOAT_CHARS_MAX);
     let needs_check = must_be_exact() && at_risk.next().is_some();
-    if direct.is_ok() && !needs_check {
+    let may_have_struct = typeid::of::<T>() != typeid::of::<Value>() && json.contains(&b'{');
+    if direct.is_ok() && !needs_check && !may_have_struct {
         return direct;
     }
     let Ok(value) = long_numbers::parse(json) else {
         return direct;
     };
-    let checked = from_value(&value)?;
-    Ok(direct.unwrap_or(checked))
+    let checked = from_value(&value); // It also warns of other spellings.
+    if direct.is_ok() && !needs_check {
+        return direct;
+    }
+    Ok(direct.unwrap_or(checked?))
 }
 
 /// Why a value does not fit its type, and where.
@@ -293,14 +301,14 @@ impl<'a> Deserializer<'a> for Reader<'a, '_> {
 
     fn deserialize_struct<V: Visitor<'a>>(
         self,
-        _: &'static str,
+        name: &'static str,
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Misfit> {
         let gap = self
             .value
             .as_object()
-            .and_then(|object| Gap::between(object, fields));
+            .and_then(|object| Gap::between(object, name, fields));
         self.pass.gaps.borrow_mut().extend(gap);
         self.deserialize_any(visitor)
     }

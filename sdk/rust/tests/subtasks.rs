@@ -132,3 +132,46 @@ async fn threshold_that_is_no_number_is_an_error() {
         .unwrap_err();
     assert!(matches!(failure, Error::Request(_)), "{failure}");
 }
+
+#[tokio::test]
+async fn wrong_input_fails_the_task_at_once() {
+    let client = mq9::connect("").await.unwrap();
+    let address = mailbox(&client).await;
+    let count = async |_, items: HashMap<String, u8>| Ok::<_, Error>(items.len());
+    let _worker = client.work(&address, mq9::typed(count)).start();
+    let task = client.submit(&address, br#"{"tea": "two"}"#).await.unwrap();
+    let failure = task.result::<usize>().timeout(DEADLINE).await.unwrap_err();
+    assert!(failure.to_string().contains("$.tea"), "{failure}");
+    assert_eq!(task.status().await.unwrap().attempt, 1);
+}
+
+/// A list that has come from a set has another order in the second run.
+#[tokio::test]
+async fn reordered_payload_pauses_its_task() {
+    let client = mq9::connect("").await.unwrap();
+    let (parents, children) = (mailbox(&client).await, mailbox(&client).await);
+    let mailer = children.clone();
+    let function = move |task: RunningTask, has_step: bool| {
+        let mailer = mailer.clone();
+        async move {
+            if has_step {
+                task.step("log", || async { mq9::ok(()) }).await?;
+            }
+            let users = if task.message.attempt == 1 {
+                [1, 2]
+            } else {
+                [2, 1]
+            };
+            task.call::<()>(&mailer, mq9::json(&users)).await?;
+            Err::<(), _>(Error::retry_later(Duration::ZERO, "once more"))
+        }
+    };
+    let _parent = client.work(&parents, mq9::typed(function)).start();
+    let _child = client.work(&children, async |_| Ok::<_, Error>(())).start();
+    for has_step in [false, true] {
+        let task = client.submit(&parents, mq9::json(&has_step)).await.unwrap();
+        let paused = async { while task.status().await.unwrap().waiting_code != "paused" {} };
+        tokio::time::timeout(DEADLINE, paused).await.unwrap();
+        assert_eq!(task.tree().await.unwrap().len(), 2);
+    }
+}

@@ -1,16 +1,16 @@
 //! A value arrives as it was sent, or an error names its field. Also the script of a simulation.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 use std::{env, fmt};
 
-use mq9::testing::Simulation;
+use mq9::testing::{Simulation, User};
 use mq9::{Error, RunningTask};
 use serde::de::{self, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -243,4 +243,68 @@ async fn report_names_the_effect_outside_a_step() {
         Vec::from_iter(repeats),
         [("mails", "step 'charge'", 2), ("mails", "the last line", 2)]
     );
+}
+
+#[derive(Deserialize)]
+struct Guest {
+    #[serde(alias = "guest")]
+    name: String,
+    nights: Option<u32>,
+}
+
+async fn book(task: RunningTask) -> Result<String, Error> {
+    let guests: Vec<Guest> = task.ask("Who?").await?;
+    Ok(format!("{} {:?}", guests[0].name, guests[0].nights))
+}
+
+/// An alias is no missing field, and a text is read as JSON.
+#[tokio::test]
+async fn mistyped_answer_is_asked_again() {
+    let outcome = Simulation::new(book, "")
+        .answer("Who?", "19,90")
+        .answer("Who?", r#"[{"name": "Ana", "night": 3}]"#)
+        .answer("Who?", r#"[{"guest": "Ana", "nights": 3, "pet": "cat"}]"#);
+    let outcome = outcome.run().await;
+    assert_eq!(outcome.result::<String>().unwrap(), "Ana Some(3)");
+    assert_eq!(outcome.questions.len(), 3);
+}
+
+#[tokio::test]
+#[should_panic(expected = "it lacks nights, and has the unknown night")]
+async fn refusal_names_the_field() {
+    let answer = json!([{"name": "Ana", "night": 3}]);
+    Simulation::new(book, "").answer("Who?", answer).run().await;
+}
+
+async fn refund(task: RunningTask) -> Result<String, Error> {
+    task.approve("Refund?").approvers(["group:finance"]).await?;
+    task.sleep("later", DAY).await?;
+    let record = task.last_answer().unwrap();
+    Ok(format!("{} for {}", record.user, record.on_behalf_of))
+}
+
+#[tokio::test]
+async fn replay_knows_who_has_answered() {
+    let ana = User::new("ana").groups(["finance"]).on_behalf_of("Bob");
+    let outcome = Simulation::new(refund, "")
+        .answer_by("Refund?", ana, true)
+        .run()
+        .await;
+    assert_eq!(outcome.result::<String>().unwrap(), "ana for Bob");
+}
+
+#[tokio::test]
+#[should_panic(expected = "eve is none of the approvers")]
+async fn simulation_enforces_approvers() {
+    Simulation::new(refund, "")
+        .answer_by("Refund?", User::new("eve"), true)
+        .run()
+        .await;
+}
+
+#[test]
+fn only_sets_are_sorted() {
+    let sent = (HashSet::<u8>::from_iter(0..10), vec![2, 1]);
+    let json = mq9::Json::new(&Some(sent)).unwrap();
+    assert_eq!(json.to_string(), "[[0,1,2,3,4,5,6,7,8,9],[2,1]]");
 }

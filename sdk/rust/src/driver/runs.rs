@@ -271,6 +271,7 @@ impl Actor {
             },
             "ask" => ask(request, task, argument).await,
             "approve" => approve(request, task, argument).await.map(Value::from),
+            "is_replaying" => Ok(task.is_replaying().into()),
             "last_answer" => Ok(task.last_answer_to(name).map(answered_record).into()),
             "submit" => Ok(keep_task(
                 request,

@@ -198,6 +198,7 @@ impl StandIn {
             ("TASK.STEPS", None) => {
                 json!({"steps": self.tasks[usize::from(name != TASK_NAMES[0])].rows, "now_ms": self.now_ms(), "journal": FORMAT})
             }
+            ("TASK.TREE", None) => json!({"tasks": []}),
             ("TASK.SIGNALS", None) => return self.signals(integer(&fields["after"])),
             ("TASK.UPDATE", None) => return self.update(fields, headers.contains_key(OBJECT)),
             ("TASK.SUBMIT", None) => {
