@@ -204,8 +204,9 @@ begins.
       rights for an exclusion at another one. Brokers of level 10 know neither.
     QUESTION_SCHEMAS: a question stores the JSON Schema of its answer, which brokers of level 10
       would drop.
-12. ANSWER_RECORDS: a task records who has answered, and a question names who may. Brokers of level
-      11 would drop both, and accept the answer of anybody.
+12. ANSWER_RECORDS: a task records who has answered, and a question names who may. Open questions
+      have an index, which searches and webhooks use. Brokers of level 11 would drop all this, and
+      accept the answer of anybody.
     QUOTED_GROUPS: the access document can name a group in quotes. Brokers of level 11 would reject
       the document, or take the quotes for a part of the name.
     KAFKA_GROUP_NAMES: a Kafka offset has the name of its group. Brokers of level 11 would drop it.
