@@ -22,5 +22,5 @@ const client = await connect();
 const agent = await client.agent("specialist", "Answers billing tickets and refunds", {
   maxDeliver: 2,
 });
-agent.work(answer, { concurrency: 4 });
+agent.work(answer, { concurrency: 4, strict: true });
 for (const signal of ["SIGINT", "SIGTERM"]) process.once(signal, () => client.drain());
