@@ -40,6 +40,9 @@ log = logging.getLogger("mq9.client")
 # A worker abandons at most this many threads that exceed their time limit. Then it waits for its
 # thread.
 LEFT_THREADS_MAX: Final = 16
+# After a suspension, a framework with recorded calls gets this long to end. Some wait for ever for
+# a thread of theirs that `Suspended` has ended.
+_FRAMEWORK_END_S: Final = 5.0
 POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 
 
@@ -128,16 +131,16 @@ class Function:
         running = asyncio.get_running_loop().run_in_executor(
             self._threads, context.run, self._call, task, arguments
         )
+        framework_end_s = math.inf
         while not running.done():
-            can_abandon = (
-                task.stopped_by is not None
-                and task.limit_end_s < math.inf
-                and len(self._abandoned) < LEFT_THREADS_MAX
-            )
-            if can_abandon and time.monotonic() >= task.limit_end_s:
-                self._abandon(running)
+            if task.is_suspended and task.open_run().supervisor is not None:
+                framework_end_s = min(framework_end_s, time.monotonic() + _FRAMEWORK_END_S)
+            end_s = min(framework_end_s, math.inf if task.stopped_by is None else task.limit_end_s)
+            can_abandon = end_s < math.inf and len(self._abandoned) < LEFT_THREADS_MAX
+            if can_abandon and time.monotonic() >= end_s:
+                self._abandon(running, "suspension" if task.is_suspended else "time limit")
                 return None
-            timeout_s = task.limit_end_s - time.monotonic() if can_abandon else None
+            timeout_s = end_s - time.monotonic() if can_abandon else None
             try:
                 await asyncio.wait([running], timeout=timeout_s)
             except asyncio.CancelledError:
@@ -152,11 +155,12 @@ class Function:
         if self._threads is not None:
             self._threads.count += count
 
-    def _abandon(self, running: asyncio.Future[Any]) -> None:
+    def _abandon(self, running: asyncio.Future[Any], after: str) -> None:
         """Continue without a call that may never end."""
         log.warning(
-            "a function still runs after its time limit: Python cannot stop a thread, so the "
-            "worker uses another one"
+            "a function still runs after its %s: Python cannot stop a thread, so the worker uses "
+            "another one",
+            after,
         )
         self._abandoned.add(running)
         running.add_done_callback(self._on_abandoned_ended)
