@@ -24,6 +24,7 @@ from functools import partial
 from itertools import count, takewhile
 from typing import Any, Final, NamedTuple
 
+from mq9.client.data.sealing import stored_name
 from mq9.client.durable.own_class_results import OWN_CLASS
 from mq9.client.durable.running_task import RunningTask
 from mq9.client.durable.steps import Step, StepPlan
@@ -49,6 +50,7 @@ class PlannedStep(NamedTuple):
     call: Call
     has_outcome: bool
     is_by_position: bool = False  # Its record has another key.
+    is_interrupted: bool = False  # An earlier run has made this call, but left no outcome.
 
 
 def open_step(task: RunningTask) -> StepScope | None:
@@ -81,7 +83,9 @@ class SupervisedSteps:
         self._finished: defaultdict[int, list[Record]] = defaultdict(list)
         for record in self.journal.records.values():
             is_finished = record.has_succeeded or record.began.id in unread
-            if is_finished and record.began.optional and not record.is_saved:
+            # What has followed a void error is not reached if the failed call succeeds now.
+            is_on_path = not (record.is_saved or record.is_after_void)
+            if is_finished and record.began.optional and is_on_path:
                 self._finished[record.scope].append(record)
 
     @property
@@ -118,7 +122,8 @@ class SupervisedSteps:
         call.keyed = call.optional = True
         matcher = run.replay.matcher
         if (record := matcher.keyed(STEP, call.name, call.input)) is not None:
-            return PlannedStep(name, call, has_outcome=record.ended is not None)
+            has_outcome = record.ended is not None
+            return PlannedStep(name, call, has_outcome, is_interrupted=not has_outcome)
         if not position:
             return PlannedStep(name, call, has_outcome=False)
         # A call that was cancelled or has failed keeps its place, so its successor has the next.
@@ -169,11 +174,19 @@ class SupervisedSteps:
 
     # --- Finished work ----------------------------------------------------------------------------
 
-    async def await_finished_work(self, branch: str, detail: str) -> None:
-        """Return when the replay has reached all finished calls of a branch. Otherwise pause."""
+    async def await_finished_work(self, branch: str, detail: str, *, blocks_others: bool) -> None:
+        """Return when the replay has reached all finished calls of a branch. Otherwise pause.
+
+        With `blocks_others`, parallel agents cannot reach theirs before the caller's call returns.
+        Then only the calls count that began after the latest outcome, as the caller's does.
+        """
         number = self._run.number_for(branch)
-        unused = self._unused_in(number)
-        since_s = time.monotonic()
+        after = self._run.replay.position if blocks_others else 0
+
+        def awaited_records() -> list[Record]:
+            return [each for each in self._unused_in(number) if each.began.id > after]
+
+        unused, since_s = awaited_records(), time.monotonic()
         while unused:
             late_s = max(each.began.late_ms for each in unused) / 1000
             if time.monotonic() - since_s > _PATIENCE_S + 2 * late_s:
@@ -181,9 +194,16 @@ class SupervisedSteps:
                 await self._run.waits.halt()
             await asyncio.sleep(SETTLE_S)
             await self._run.waits.enter()
-            earlier_count, unused = len(unused), self._unused_in(number)
+            earlier_count, unused = len(unused), awaited_records()
             if len(unused) < earlier_count:
                 since_s = time.monotonic()
+
+    def unused_count(self, branches: Iterable[str], ignored_name: str) -> int:
+        """Return how many finished calls of these branches the run has not reached."""
+        ignored_name = stored_name(self._run.secret, ignored_name)
+        numbers = map(self._run.number_for, branches)
+        unused = (each for number in numbers for each in self._unused_in(number))
+        return sum(each.began.name != ignored_name for each in unused)
 
     def _unused_in(self, branch: int) -> list[Record]:
         unused = [each for each in self._finished.pop(branch, ()) if not each.is_claimed]

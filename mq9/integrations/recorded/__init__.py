@@ -11,6 +11,7 @@ are steps, a replay gives the framework the same responses and results, and it t
     clients.py, tools.py   the two wrappers
     callers.py             finds the task of a call, and bridges threads and event loops
     recorder.py            makes the steps of one run
+    stalls.py              lets a run suspend while its running steps wait for an answer
     requests.py            what identifies a request, and what is stored of its response
     model_formats.py       the text, the token counts and the end of a model's response
 """

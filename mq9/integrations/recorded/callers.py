@@ -11,7 +11,7 @@ import asyncio
 import concurrent.futures
 import contextvars
 import queue
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -34,28 +34,46 @@ _BLOCKS: Final = (
 
 
 class Origin:
-    """Knows the task in whose function a client or a tool was wrapped, if any.
+    """Knows the place in a worker's function where a client or a tool was wrapped, if any.
 
-    Some frameworks call from threads that lack the caller's context. Such a call belongs to that
-    task, unless the wrapper has outlived it or has served another one.
+    Some frameworks call from threads that lack the caller's context. Such a call belongs to the
+    task, branch and step of that place, unless the wrapper has outlived the task or served another.
     """
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._task: RunningTask | None = running_task.get(None)
+        self._context = contextvars.copy_context() if running_task.get(None) else None
 
-    def task(self) -> RunningTask | None:
-        """Return the task of the present call, or None if the call is not recorded."""
-        task: RunningTask | None = running_task.get(None)
-        if task is not None:
-            if task is not self._task:
-                self._task = None
-            return task
-        if self._task is not None and _has_finished(self._task):
-            self._task = None
-        if self._task is None:
+    def on_used(self) -> None:
+        """Forget the place if the caller is in another task."""
+        task, context = running_task.get(None), self._context
+        if task is not None and context is not None and context[running_task] is not task:
+            self._context = None
+
+    def call(self, function: Callable[[], Any]) -> Any:
+        """Call a function in the context of its task, if it has one."""
+        context = self._restored_context()
+        return function() if context is None else context.run(function)
+
+    def call_async(self, function: Callable[[], Coroutine[Any, Any, Any]]) -> Awaitable[Any]:
+        """The same with `async`. The caller's own context stays, since it can serve other tasks."""
+        context = self._restored_context()
+        return function() if context is None else asyncio.create_task(function(), context=context)
+
+    def _restored_context(self) -> contextvars.Context | None:
+        """Return the caller's context with what it has lost, or None if it needs or gets none."""
+        if running_task.get(None) is not None:
+            self.on_used()
+            return None
+        kept = self._context
+        if kept is None or _has_finished(kept[running_task]):
+            self._context = None
             notify_running_tasks(self._name, "lost", _LOST.format(name=self._name))
-        return self._task
+            return None
+        context = kept.copy()
+        for variable, value in contextvars.copy_context().items():
+            context.run(variable.set, value)
+        return context
 
 
 def _has_finished(task: RunningTask) -> bool:
@@ -70,13 +88,23 @@ async def record_async(task: RunningTask, recording: Recording, work: Work) -> A
         return await _on_worker(task, recording, work)
 
     async def do_work() -> Any:
+        if task.is_suspended:  # The loop was blocked until now, and no row could store the result.
+            raise asyncio.CancelledError
         return await work()
 
     async def work_at_home() -> Any:
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(do_work(), home))
+        with Recorder.of(task).stalls.working(task.step_key, home):
+            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(do_work(), home))
 
     recorded = _on_worker(task, recording, work_at_home, is_from_thread=True)
-    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(recorded, task.link.loop))
+    try:
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(recorded, task.link.loop))
+    except asyncio.CancelledError:
+        caller = asyncio.current_task()
+        if task.is_suspended and caller is not None and not caller.cancelling():
+            # A framework can take a cancellation for its own, ignore it, and then wait for ever.
+            raise Suspended from None
+        raise
 
 
 class _Job(NamedTuple):
@@ -90,7 +118,8 @@ def record_blocking(
     task: RunningTask, recording: Recording, work: Callable[[], Any], name: str
 ) -> Any:
     """Record a call without `async`. This blocks the calling thread."""
-    if running_loop() is task.link.loop:
+    blocked = running_loop()
+    if blocked is task.link.loop:
         raise Recorder.of(task).decide(TaskFailed(_BLOCKS.format(name=name)))
     jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
 
@@ -105,7 +134,8 @@ def record_blocking(
         return result
 
     recorded = asyncio.run_coroutine_threadsafe(
-        _on_worker(task, recording, work_at_home, is_from_thread=True), task.link.loop
+        _on_worker(task, recording, work_at_home, is_from_thread=True, blocked=blocked),
+        task.link.loop,
     )
     recorded.add_done_callback(lambda _: jobs.put(None))
     for job in iter(jobs.get, None):
@@ -129,10 +159,18 @@ def _outcome_of(work: Callable[[], Any]) -> tuple[Any, BaseException | None]:
 
 
 async def _on_worker(
-    task: RunningTask, recording: Recording, work: Work, *, is_from_thread: bool = False
+    task: RunningTask,
+    recording: Recording,
+    work: Work,
+    *,
+    is_from_thread: bool = False,
+    blocked: asyncio.AbstractEventLoop | None = None,
 ) -> Any:
-    running_task.set(task)  # The caller may have lost its context.
+    """`blocked` is the framework's event loop, if it stands still until the call returns."""
     recorder = Recorder.of(task)
     recorder.has_threads |= is_from_thread
     with recorder.watching():
-        return await recording(recorder, work)
+        if blocked is None:
+            return await recording(recorder, work)
+        with recorder.blocking(blocked):
+            return await recording(recorder, work)

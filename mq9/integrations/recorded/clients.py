@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from mq9 import RunningTask, Usage
+from mq9.adapters import running_task
 from mq9.errors import error
 from mq9.integrations.durable.agent_run import emit_text
 from mq9.integrations.durable.budget import Budget
@@ -25,7 +26,7 @@ from mq9.integrations.recorded.recorder import Recorder, Work
 Client = TypeVar("Client")
 
 _NAME: Final = "a recorded HTTP client"
-_UNWRAPPED: Final = "_mq9_unwrapped_send"
+_UNWRAPPED: Final = "_mq9_unwrapped"
 _NO_BUDGET: Final = Budget()
 
 
@@ -51,16 +52,24 @@ def recorded(client: Client, *, budget: Budget = _NO_BUDGET, live_output: bool =
     if not isinstance(budget, Budget):
         raise error("INVALID_REQUEST", reason="`budget` needs a Budget: Budget(tokens=100_000)")
     # A client that is wrapped again must not record each request twice.
-    send = vars(target).setdefault(_UNWRAPPED, target.send)
-    wrapper = _send_async if inspect.iscoroutinefunction(send) else _send_blocking
-    target.send = partial(wrapper, send, Origin(_NAME), _Options(budget, live_output))
+    send, origin = vars(target).setdefault(_UNWRAPPED, (target.send, Origin(_NAME)))
+    origin.on_used()
+    options = _Options(budget, live_output)
+
+    async def send_async(request: Any, **keywords: Any) -> Any:
+        return await origin.call_async(partial(_send_async, send, options, request, keywords))
+
+    def send_blocking(request: Any, **keywords: Any) -> Any:
+        return origin.call(partial(_send_blocking, send, options, request, keywords))
+
+    target.send = send_async if inspect.iscoroutinefunction(send) else send_blocking
     return client
 
 
 async def _send_async(
-    send: Callable[..., Any], origin: Origin, options: _Options, request: Any, **keywords: Any
+    send: Callable[..., Any], options: _Options, request: Any, keywords: dict[str, Any]
 ) -> Any:
-    task = origin.task()
+    task = running_task.get(None)
     if task is None or not Recorder.can_record_for(task):
         return await send(request, **keywords)
     await request.aread()
@@ -79,9 +88,9 @@ async def _send_async(
 
 
 def _send_blocking(
-    send: Callable[..., Any], origin: Origin, options: _Options, request: Any, **keywords: Any
+    send: Callable[..., Any], options: _Options, request: Any, keywords: dict[str, Any]
 ) -> Any:
-    task = origin.task()
+    task = running_task.get(None)
     if task is None or not Recorder.can_record_for(task):
         return send(request, **keywords)
     request.read()

@@ -11,6 +11,7 @@ program, the journal has these branches:
 from __future__ import annotations
 
 import hashlib
+from asyncio import AbstractEventLoop
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -31,6 +32,7 @@ from mq9.integrations.durable.agent_run import REFUSAL, ToolCall, meter_of
 from mq9.integrations.durable.budget import Budget
 from mq9.integrations.durable.failures import REFUSED_STATUSES, Failures, retry_after_s
 from mq9.integrations.recorded.requests import Identity, RequestFailed
+from mq9.integrations.recorded.stalls import Stalls
 
 Work = Callable[[], Awaitable[Any]]
 
@@ -48,6 +50,14 @@ _BY_ORDER: Final = (
 _RESTARTS: Final = (
     "the tool {name} waits for an answer, and then starts again: its code outside recorded calls "
     "runs twice"
+)
+_INTERRUPTS: Final = (
+    "the tool {name} asks while it blocks an event loop, so the running calls of that loop start "
+    "again after the answer: declare it with `async def`"
+)
+_LEFT_OUT: Final = (
+    "this run has not used {count} finished calls of an earlier run, and may have repeated them. "
+    "Parallel agents whose prompts vary need a `task.branch` each"
 )
 _UNMATCHED: Final = (
     "{call} is new. Parallel agents whose prompts vary need a `task.branch` each, and an argument "
@@ -73,15 +83,14 @@ class _Order:
     is_overlap_stored: bool = False
 
 
-@dataclass(slots=True)
-class _RunningTool:
+class _RunningTool(NamedTuple):
     """A tool call whose function is running, and can make recorded calls itself."""
 
     name: str
     key: str
     step: object
+    step_key: str
     outer: _RunningTool | None
-    questions: int = 0  # The open ones below it.
 
 
 class _Invocation(NamedTuple):
@@ -103,6 +112,7 @@ class _Failure(NamedTuple):
 
 
 _running_tool: Final[ContextVar[_RunningTool | None]] = ContextVar("running_tool", default=None)
+_blocks_loop: Final = ContextVar("blocks_loop", default=False)
 
 
 class Recorder:
@@ -116,6 +126,7 @@ class Recorder:
         self._meter = meter_of(task, self._keyed)
         self._failures = Failures(final=())
         self._begin_journal()
+        self.stalls = Stalls(self._steps.add_work)
 
     def _begin_journal(self) -> None:
         self._steps = SupervisedSteps(self.task)
@@ -146,6 +157,20 @@ class Recorder:
         step, tool = open_step(task), _running_tool.get()
         return bool(task.id) and (step is None or (tool is not None and tool.step is step))
 
+    @contextmanager
+    def blocking(self, loop: AbstractEventLoop) -> Iterator[None]:
+        """Enclose a call for which an event loop of the framework stands still."""
+        token = _blocks_loop.set(True)
+        try:
+            with self.stalls.blocking(loop):
+                yield
+        finally:
+            _blocks_loop.reset(token)
+
+    def notify(self, name: str, code: str, text: str) -> None:
+        """Log a notice and add it to the task, once for each name and code."""
+        self._steps.notify(name, code, text)
+
     # --- Exceptions that decide the task ----------------------------------------------------------
 
     def decide(self, failure: Exception) -> Exception:
@@ -168,9 +193,11 @@ class Recorder:
     def on_function_ended(self, failure: Exception | None) -> None:
         """Raise what the framework has hidden, and say what its own exception means."""
         self._failures.check()
-        tool_branches = (f"{each.removesuffix(_REQUESTS)}{_TOOLS}" for each in self._orders)
+        tool_branches = [f"{each.removesuffix(_REQUESTS)}{_TOOLS}" for each in self._orders]
         self._steps.pause_for_unread_answer(tool_branches, "the function has ended")
         if failure is None:
+            if count := self._steps.unused_count([*self._orders, *tool_branches], _OVERLAP_STEP):
+                self.notify(_REQUEST_STEP, "left out", _LEFT_OUT.format(count=count))
             return
         causes = self._failures_behind(failure)
         # Some frameworks raise an exception of their own that has lost its cause.
@@ -212,9 +239,9 @@ class Recorder:
             order.running += 1
             try:
                 if not planned.has_outcome:
-                    await self._before_new_request(order, tools_branch)
+                    await self._before_new_request(planned, order, tools_branch)
                 elif planned.is_by_position:
-                    self._steps.notify(_REQUEST_STEP, "by order", _BY_ORDER)
+                    self.notify(_REQUEST_STEP, "by order", _BY_ORDER)
                 result = await self._steps.step(planned, send)
             except RequestFailed as failure:
                 self._failed.append(_Failure(planned, identity.key, failure, raised))
@@ -237,8 +264,11 @@ class Recorder:
         position = f"{self._steps.branch} {identity.series} {number}"
         return self._steps.plan(_REQUEST_STEP, identity.key, position)
 
-    async def _before_new_request(self, order: _Order, tools_branch: str) -> None:
-        await self._steps.await_finished_work(tools_branch, _UNMATCHED.format(call="a request"))
+    async def _before_new_request(
+        self, planned: PlannedStep, order: _Order, tools_branch: str
+    ) -> None:
+        if not planned.is_interrupted:
+            await self._await_finished_work(tools_branch, "a request")
         if order.overlap_at is not None and not order.is_overlap_stored:
             order.is_overlap_stored = True
             await self._steps.step(self._steps.plan(_OVERLAP_STEP, str(order.overlap_at)), _nothing)
@@ -269,65 +299,63 @@ class Recorder:
             text = f"{branch}\n{call.name}\n{call.arguments}"
             digest = hashlib.sha256(text.encode(errors="replace")).hexdigest()[:24]
             self._tool_counts[digest] += 1
-            key = f"{digest}-{self._tool_counts[digest]}"
+            number = self._tool_counts[digest]
+            key = f"{digest}-{number}"
             try:
                 return await self._approved_step(_Invocation(call, key, options, outer), work)
             except BaseException as failure:  # It is raised again.
-                if not self._steps.is_stored(failure):  # The next equal call takes this place.
+                # The next equal call takes this place, unless a parallel one has a later place.
+                if not self._steps.is_stored(failure) and self._tool_counts[digest] == number:
                     self._tool_counts[digest] -= 1
                 raise
 
     async def _approved_step(self, invocation: _Invocation, work: Work) -> Any:
         call, key, options, outer = invocation
         name = call.name[:_NAME_CHARS_MAX]
-        question_name, detail = f"approve {name} {key}", _UNMATCHED.format(call=f"this {name}")
+        question_name = f"approve {name} {key}"
         # A stored refusal holds even if the present code would not ask.
         has_answer = self._keyed.has_answer(question_name)
         has_result = self._steps.has_outcome(f"tool {name}", key)
         if has_answer or (options.needs_approval and not has_result):
             if not has_answer:
-                await self._steps.await_finished_work(self._steps.branch, detail)
+                await self._await_finished_work(self._steps.branch, f"this {name}")
             if not await self._approve(invocation, question_name, is_new=not has_answer):
                 return REFUSAL
 
         async def run_function() -> Any:
-            token = _running_tool.set(_RunningTool(name, key, open_step(self.task), outer))
+            running = _RunningTool(name, key, open_step(self.task), self.task.step_key, outer)
+            token = _running_tool.set(running)
             try:
                 return await work()
             finally:
                 _running_tool.reset(token)
 
-        if not has_result:
-            await self._steps.await_finished_work(self._steps.branch, detail)
-        return await self._steps.step(self._steps.plan(f"tool {name}", key), run_function)
+        planned = self._steps.plan(f"tool {name}", key)
+        if not (planned.has_outcome or planned.is_interrupted):
+            await self._await_finished_work(self._steps.branch, f"this {name}")
+        return await self._steps.step(planned, run_function)
+
+    async def _await_finished_work(self, branch: str, call: str) -> None:
+        detail = _UNMATCHED.format(call=call)
+        await self._steps.await_finished_work(branch, detail, blocks_others=_blocks_loop.get())
 
     async def _approve(self, invocation: _Invocation, name: str, *, is_new: bool) -> bool:
         call, _, options, outer = invocation
         if self.has_threads:
             self._steps.hurry_question()
         with ExitStack() as waiting:
-            tool = outer if is_new else None
+            tool, interrupted = outer if is_new else None, self.stalls.steps_on_blocked_loops()
             while tool is not None:
-                waiting.enter_context(self._not_working(tool))
+                self.notify(f"tool {tool.name}", "restarts", _RESTARTS.format(name=tool.name))
+                waiting.enter_context(self.stalls.asking(tool.step_key))
+                interrupted.discard(tool.step_key)
                 tool = tool.outer
+            if is_new and interrupted and _blocks_loop.get():
+                self.notify(f"tool {call.name}", "interrupts", _INTERRUPTS.format(name=call.name))
             question = call.question("approve")
             return bool(
                 await self.task.ask(question, name=name, type=bool, approvers=options.approvers)
             )
-
-    @contextmanager
-    def _not_working(self, tool: _RunningTool) -> Iterator[None]:
-        """Let the run suspend although a tool is running, because that tool waits for an answer."""
-        self._steps.notify(f"tool {tool.name}", "restarts", _RESTARTS.format(name=tool.name))
-        tool.questions += 1
-        if tool.questions == 1:
-            self._steps.add_work(-1)
-        try:
-            yield
-        finally:
-            tool.questions -= 1
-            if tool.questions == 0:
-                self._steps.add_work(1)
 
     def _enclosing_tool(self) -> _RunningTool | None:
         return _running_tool.get() if open_step(self.task) is not None else None

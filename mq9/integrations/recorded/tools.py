@@ -3,21 +3,30 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial, wraps
-from typing import Any, TypedDict, TypeVar, Unpack, get_type_hints, overload
+from typing import Any, Final, TypedDict, TypeVar, Unpack, get_type_hints, overload
 
 import msgspec
 
 from mq9 import RunningTask, TaskFailed
-from mq9.adapters import checked_approvers, encode_json, running_tasks
+from mq9.adapters import checked_approvers, encode_json, running_task, running_tasks
 from mq9.errors import Mq9Error, error
 from mq9.integrations.durable.agent_run import ToolCall
-from mq9.integrations.recorded.callers import Origin, record_async, record_blocking
+from mq9.integrations.recorded.callers import Origin, Recording, record_async, record_blocking
 from mq9.integrations.recorded.recorder import Recorder, ToolOptions, Work
 
 Function = TypeVar("Function", bound=Callable[..., Any])
+
+_OWNERS: Final = frozenset(("self", "cls"))
+_UNRECORDED: Final = (
+    "{tool} gets `{parameter}`, which has no JSON, so a replay lacks what the tool writes into it. "
+    "Record only the tool's other work, or name the parameter in `ignore` if it is only read"
+)
+_MUTATED: Final = (
+    "{tool} changes `{parameter}`, which a replay does not repeat: return the new value"
+)
 
 
 class Options(TypedDict, total=False):
@@ -53,19 +62,11 @@ def tool(function: Any = None, /, **options: Unpack[Options]) -> Any:
 
     @wraps(function)
     async def call_async(*args: Any, **keywords: Any) -> Any:
-        work = partial(function, *args, **keywords)
-        task = recorded.task()
-        if task is None:
-            return await work()
-        return await record_async(task, recorded.recording(args, keywords), work)
+        return await recorded.origin.call_async(partial(recorded.call_async, args, keywords))
 
     @wraps(function)
     def call_blocking(*args: Any, **keywords: Any) -> Any:
-        task = recorded.task()
-        if task is None:
-            return function(*args, **keywords)
-        work = partial(recorded.call_blocking, args, keywords)
-        return record_blocking(task, recorded.recording(args, keywords), work, recorded.title)
+        return recorded.origin.call(partial(recorded.call_blocking, args, keywords))
 
     wrapper = call_async if inspect.iscoroutinefunction(function) else call_blocking
     # Some frameworks look up the names in annotations in the module of the wrapper.
@@ -87,40 +88,82 @@ class _Tool:
         if unknown := self._ignored - self._signature.parameters.keys():
             reason = f"`ignore` names `{min(unknown)}`, which is no parameter of {self._name}"
             raise error("INVALID_REQUEST", reason=reason)
-        self._ignored |= {"self"}
+        self._ignored |= _OWNERS
         self._options = _tool_options(options)
-        self.title = f"the tool {self._name}"
-        self._origin = Origin(self.title)
+        self._title = f"the tool {self._name}"
+        self.origin = Origin(self._title)
 
-    def task(self) -> RunningTask | None:
-        """Return the task of the present call. Raises INVALID_REQUEST if it may have lost one."""
-        task = self._origin.task()
-        if task is None and self._options.needs_approval and running_tasks:
+    async def call_async(self, args: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
+        work = partial(self._function, *args, **keywords)
+        task = self._task()
+        if task is None:
+            return await work()
+        return await record_async(task, self._recording(args, keywords), work)
+
+    def call_blocking(self, args: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
+        task = self._task()
+        if task is None:
+            return self._function(*args, **keywords)
+
+        def work() -> Any:
+            result = self._function(*args, **keywords)
+            if inspect.iscoroutine(result):  # Its work would run after the step.
+                result.close()
+                raise TaskFailed(f"{self._title} returns a coroutine: declare it with `async def`")
+            return result
+
+        return record_blocking(task, self._recording(args, keywords), work, self._title)
+
+    def _task(self) -> RunningTask | None:
+        """Return the task of the present call, or None if the function just runs.
+
+        Raises INVALID_REQUEST if the call needs an approval, and may have lost its task.
+        """
+        task: RunningTask | None = running_task.get(None)
+        if task is not None:
+            return task if self._options.needs_approval or Recorder.can_record_for(task) else None
+        if self._options.needs_approval and running_tasks:
             reason = (
-                f"{self.title} needs an approval, but its call has lost the context of its task"
+                f"{self._title} needs an approval, but its call has lost the context of its task"
             )
             raise error("INVALID_REQUEST", reason=reason)
-        return task
+        return None
 
-    def recording(
-        self, args: tuple[Any, ...], keywords: dict[str, Any]
-    ) -> Callable[[Recorder, Work], Awaitable[Any]]:
+    def _recording(self, args: tuple[Any, ...], keywords: dict[str, Any]) -> Recording:
         """Describe a call now, because the function can change its arguments. Raises TypeError."""
         arguments: dict[str, Any] = {}
         for name, value in self._signature.bind(*args, **keywords).arguments.items():
             is_rest = self._signature.parameters[name].kind is inspect.Parameter.VAR_KEYWORD
             if name not in self._ignored:
                 arguments |= value if is_rest else {name: value}
-        plain = {name: _plain(value) for name, value in arguments.items()}
+        encoded = {name: _json_of(value) for name, value in arguments.items()}
+        # An object without JSON, such as a context, is known by its class.
+        plain = {
+            name: msgspec.json.decode(json) if json else f"<{type(arguments[name]).__name__}>"
+            for name, json in encoded.items()
+        }
         call = ToolCall(self._name, "", msgspec.json.encode(plain, order="sorted").decode())
-        return lambda recorder, work: recorder.call_tool(call, self._options, work)
 
-    def call_blocking(self, args: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
-        result = self._function(*args, **keywords)
-        if inspect.iscoroutine(result):  # Its work would run after the step.
-            result.close()
-            raise TaskFailed(f"{self.title} returns a coroutine: declare it with `async def`")
-        return result
+        async def record(recorder: Recorder, work: Work) -> Any:
+            async def checked_work() -> Any:
+                result = await work()
+                self._notify_of_lost_changes(recorder, arguments, encoded)
+                return result
+
+            return await recorder.call_tool(call, self._options, checked_work)
+
+        return record
+
+    def _notify_of_lost_changes(
+        self, recorder: Recorder, arguments: dict[str, Any], encoded: dict[str, bytes]
+    ) -> None:
+        """After the function: report each argument whose change a replay would lack."""
+        for name, value in arguments.items():
+            if isinstance(value, str | bytes | int | float | None):
+                continue
+            if not encoded[name] or _json_of(value) != encoded[name]:
+                text = _MUTATED if encoded[name] else _UNRECORDED
+                recorder.notify(self._title, "state", text.format(tool=self._title, parameter=name))
 
 
 def _check_function(function: Any) -> None:
@@ -144,9 +187,11 @@ def _tool_options(options: Options) -> ToolOptions:
     return ToolOptions(needs_approval=True, approvers=checked_approvers(approvers))
 
 
-def _plain(value: Any) -> Any:
-    """Return an argument as JSON data. An object without JSON, such as a context, is its class."""
+def _json_of(value: Any) -> bytes:
+    """Return the JSON of an argument, or nothing if it has none."""
     try:
-        return msgspec.json.decode(encode_json(value, "an argument"))
+        json = encode_json(value, "an argument")
+        msgspec.json.decode(json)  # It refuses some numbers.
     except (Mq9Error, msgspec.MsgspecError, RecursionError):
-        return f"<{type(value).__name__}>"
+        return b""
+    return json

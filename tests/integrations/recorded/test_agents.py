@@ -138,7 +138,7 @@ async def test_equal_calls_are_approved_and_run_separately(desk, model):
     assert len(set(keys)) == len(keys) == 3
 
 
-async def test_threads_without_a_context_use_the_task_that_wrapped_the_tool(desk, models, tools):
+async def test_lost_call_uses_the_task_that_wrapped_its_tool(desk, models, tools):
     def agent(prompt: str) -> str:
         with blocking_model(models) as model, ThreadPoolExecutor() as threads:
             return run_blocking_agent(model, prompt, tools.blocking(), threads.map)
@@ -235,7 +235,7 @@ async def test_parallel_agents_get_their_own_responses(desk, models, model, tool
     assert len(models.calls) == 4
 
 
-async def test_parallel_agents_with_a_clock_pause_instead_of_paying_again(desk, model, tools):
+async def test_parallel_agents_with_a_clock_pause(desk, model, tools):
     functions = tools.with_async()
 
     async def agent(_prompt: str) -> list[str]:
@@ -264,7 +264,7 @@ async def test_renamed_tool_pauses_until_a_rollback(desk, models, model, tools):
     tools.assert_each_once()
 
 
-async def test_used_up_budget_fails_the_task_although_the_framework_hides_it(desk, models, tools):
+async def test_hidden_error_of_a_budget_fails_the_task(desk, models, tools):
     async def agent(prompt: str) -> str:
         async with async_model(models, budget=Budget(model_calls=1)) as model:
             try:

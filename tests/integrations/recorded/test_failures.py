@@ -75,7 +75,7 @@ async def test_truncated_stream_is_sent_again(desk, models):
     assert (len(status.result.split()), status.usage.model_calls) == (3, 2)
 
 
-async def test_journal_has_no_credentials_and_replays_each_kind_of_reply(desk):
+async def test_journal_has_each_kind_of_reply_without_credentials(desk):
     requests, seen = [], []
 
     def provider(request):
