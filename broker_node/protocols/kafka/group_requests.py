@@ -51,6 +51,7 @@ from mq9.common.config.features import KAFKA_GROUP_NAMES, KAFKA_MEMBERS, KAFKA_O
 from mq9.common.config.limits import (
     ADDRESS_BYTES_MAX_EXTENDED,
     GROUP_NAME_BYTES_MAX,
+    KAFKA_MEMBERS_MAX,
     KAFKA_OFFSET_METADATA_BYTES_MAX,
     KAFKA_OFFSETS_GRACE_S,
     KAFKA_OFFSETS_PER_GROUP_MAX,
@@ -166,6 +167,8 @@ class GroupRequests:
 
     def leave(self, client: KafkaClient, request: LeaveGroupRequest) -> LeaveGroupResponse:
         """Remove one member or, in later versions, a list of them."""
+        if len(request.members or ()) > KAFKA_MEMBERS_MAX:  # No other client has a turn meanwhile.
+            return LeaveGroupResponse(ErrorCode.INVALID_REQUEST)
         try:
             if request.members is None:
                 member = LeavingMember(request.member)
