@@ -15,7 +15,9 @@ from mq9.client.durable.keyed_steps import (
     HISTORY,
     QUESTION_NOTE,
     KeyedSteps,
+    StepKey,
     UnusedQuestion,
+    notify_of_unrecorded,
 )
 from mq9.client.durable.questions import AnswerRules, AskOptions, checked_approvers, refusal_of
 from mq9.client.durable.supervised_steps import (
@@ -54,6 +56,7 @@ __all__ = [
     "ObservedCall",
     "PlannedStep",
     "SessionLink",
+    "StepKey",
     "StoredConversation",
     "SupervisedSteps",
     "Suspended",
@@ -70,6 +73,7 @@ __all__ = [
     "is_of_program",
     "is_refusal",
     "loaded_class",
+    "notify_of_unrecorded",
     "notify_running_tasks",
     "observed_call",
     "open_step",

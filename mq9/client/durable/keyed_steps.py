@@ -10,8 +10,12 @@ keys, and no replay waits for them.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from functools import partial
+import hashlib
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
+from functools import cached_property, partial
 from typing import Any, Final, NamedTuple, NoReturn
 
 import msgspec
@@ -20,15 +24,23 @@ from mq9.client.data.sealing import stored_name
 from mq9.client.durable.asking import notify_of_refusal, record_of_answer
 from mq9.client.durable.running_task import RunningTask
 from mq9.client.durable.steps import Step, StepPlan, call_of
+from mq9.client.durable.supervised_steps import open_step
 from mq9.client.inspection.answer_use import AnswerUse
-from mq9.client.replay.calls import Mismatch
+from mq9.client.replay.calls import Call, Mismatch
 from mq9.client.replay.journal import ANSWER, CHECKPOINT, STEP, Record, Row
-from mq9.client.replay.reports import UNDONE
+from mq9.client.replay.notices import Notice
+from mq9.client.replay.positions import Positions
+from mq9.client.replay.reports import UNDONE, UNUSED
 from mq9.client.runs.history import digest
 from mq9.client.runs.row_writer import Write
-from mq9.client.runs.run import branch_of, current_branch
+from mq9.client.runs.run import ObservedCall, branch_of, current_branch, current_step, observed_call
+from mq9.client.runs.run_output import outside_sources
 from mq9.client.runs.step_store import StepStore
+from mq9.client.runs.task_link import running_task
+from mq9.client.runs.waits import QUESTION_S_MAX
+from mq9.client.runtime.background import call_on, running_loop
 from mq9.common.files import exact_json
+from mq9.protocol.duration import milliseconds
 from mq9.protocol.usage import Usage
 
 # The `ref` of a checkpoint says what it contains.
@@ -37,12 +49,63 @@ HISTORY: Final = 1  # A whole conversation.
 FAILED_NODE: Final = 2  # A node of a graph whose model calls are void.
 QUESTION_NOTE: Final = 3  # What a graph knows of a question.
 
+_HURRIED_QUESTION_S: Final = 0.5
+_BY_ORDER: Final = (
+    "a model call differs from the recorded one at its position, and has got that response. If its "
+    "prompt has the time or a random id, take it from `task.now()` or `task.uuid()`"
+)
+_UNMATCHED: Final = (
+    "a model call differs from the recorded ones, which may be about other items, so it runs "
+    "again. If its prompt has the time or a random id, take it from `task.now()` or `task.uuid()`"
+)
+
+# The idempotency key of the running step, if the keyed steps inside it get rows of their own.
+_has_inner_rows: Final[ContextVar[str]] = ContextVar("has_inner_rows", default="")
+
+
+class StepKey(NamedTuple):
+    """Identifies a step. positions.py explains `position` and `series`."""
+
+    name: str
+    key: str
+    position: str = ""
+    series: str = ""
+
 
 class UnusedQuestion(NamedTuple):
     """A question of an earlier run that this run has not asked. An open one has no `answer`."""
 
     record: Record
     answer: Any
+
+
+def notify_of_unrecorded(call: str, remedy: str) -> None:
+    """Give the caller's task a notice, unless a step or a recorded client covers this call.
+
+    Call this when the call has ended, because such a client shows only with its first request.
+    Any thread can call this.
+    """
+    task = running_task.get(None)
+    if task is None or not task.id:
+        return
+    step = open_step(task)
+    if step is not None and step.stored_key != _has_inner_rows.get():
+        return
+    text = f"{call} is neither stored nor counted, so a replay can repeat it: {remedy}"
+    _on_loop(task, partial(_notify_unless_supervised, task, Notice(call, "unrecorded", text)))
+
+
+def _notify_unless_supervised(task: RunningTask, notice: Notice) -> None:
+    if task.open_run().supervisor is None:
+        task.open_run().notify(notice)
+
+
+def _on_loop(task: RunningTask, function: Callable[[], None]) -> None:
+    """Call a function on the worker's event loop, at once if possible, unless the run has ended."""
+    if running_loop() is not task.link.loop:
+        call_on(task.link.loop, _on_loop, task, function)
+    elif not task.link.has_ended:
+        function()
 
 
 class KeyedSteps:
@@ -60,6 +123,8 @@ class KeyedSteps:
         # These keep the graphs of one task apart. New checkpoints get the last owner, and the
         # others belong to the failed calls that this one continues.
         self.owners: tuple[str, ...] = ("",)
+        self._pending: set[Future[Any]] = set()  # See `store_later`.
+        self._results: dict[int, Any] = {}  # By the id of a call; see `loaded_result`.
         self._answers = [
             each
             for each in self._run.replay.journal.records.values()
@@ -75,6 +140,25 @@ class KeyedSteps:
         """Whether steps get rows. They do not inside another step, or without a task."""
         return bool(self._task.id) and self._run.step is None
 
+    @property
+    def can_record(self) -> bool:
+        """Whether keyed steps get rows. Unlike other steps, they do inside `inner_rows`."""
+        outer = self._run.step
+        return bool(self._task.id) and (outer is None or outer.stored_key == _has_inner_rows.get())
+
+    @contextmanager
+    def inner_rows(self) -> Iterator[None]:
+        """Inside the function of a step: give the keyed steps in the block rows of their own.
+
+        A replay skips them with the outer step, and gives them their outcomes if it runs again.
+        """
+        outer = self._run.step
+        token = _has_inner_rows.set(outer.stored_key if outer else "")
+        try:
+            yield
+        finally:
+            _has_inner_rows.reset(token)
+
     async def step(
         self,
         name: str,
@@ -82,12 +166,13 @@ class KeyedSteps:
         *,
         key: str,
         position: str = "",
+        series: str = "",
         replays_errors: bool = False,
     ) -> Any:
         """Return the stored JSON for `key`, or else for `position`, or else run the function.
 
-        Without `replays_errors`, the next call with this key runs again after an ordinary
-        exception, also in a replay.
+        This is decided at once. Without `replays_errors`, the next call with this key runs again
+        after an ordinary exception, also in a replay.
         """
         run = self._run
         self._link.check_running("step")
@@ -99,29 +184,78 @@ class KeyedSteps:
             convert=None,
             repeats_output=self._repeats_output,
         )
-        plan.key = position if position and not self.can_store else key
+        plan.key = position if position and not self.can_record else key
         plan.replays_errors = replays_errors
-        step = Step(run, plan, self._task._live_output, self._task._in_thread)
-        if not self.can_store:
+        if not self.can_record:
+            step = Step(run, plan, self._task._live_output, self._task._in_thread)
             return await step.result_without_rows()
-        run.become_durable()
-        call = call_of(run, STEP, plan)
-        call.optional = True
-        call.place = run.number_for(position) if position else 0
-        return await step.result(run.begin(call, is_repeatable=True))
+        with self._on_its_own():
+            step = Step(run, plan, self._task._live_output, self._task._in_thread)
+            run.become_durable()
+            call = call_of(run, STEP, plan)
+            call.optional = True
+            if position:
+                self._place(call, StepKey(name, key, position, series))
+            return await step.result(run.begin(call, is_repeatable=True))
 
-    def has_step(self, name: str, key: str, position: str = "") -> bool:
+    @contextmanager
+    def _on_its_own(self) -> Iterator[None]:
+        """Separate a step from the step or the observed call around it."""
+        # `repeat_output` would emit the parts twice: from this row, and from the outer one.
+        is_emitted_later = self._run.step is not None and not self._repeats_output
+        outer_step, outer_call = current_step.get(), observed_call.get()
+        current_step.set(None)
+        observed_call.set(None)
+        try:
+            with outside_sources() if is_emitted_later else nullcontext():
+                yield
+        finally:  # A token would fail: Python closes an abandoned coroutine in another context.
+            current_step.set(outer_step)
+            observed_call.set(outer_call)
+
+    def _place(self, call: Call, step: StepKey) -> None:
+        """Give a call the key of its record, or else a place that no record has."""
+        call.work = self._series_digest(step.series)
+        call.place = self._positions.free_place(step.position)
+        if (record := self._record_for(step, notifies=True)) is not None:
+            call.input = record.input
+
+    def _record_for(self, step: StepKey, *, notifies: bool = False) -> Record | None:
+        """Return the unclaimed record that a step would get."""
+        name, key = self._stored_key(step.name, step.key)
+        record = self._run.replay.matcher.keyed(STEP, name, key)
+        if record is not None or not step.position:
+            return record
+        record = self._positions.latest_at(step.position)
+        if record is None or record.ended is None or record.is_claimed or record.began.name != name:
+            return None
+        if self._positions.is_reliable(record, step.position, self._series_digest(step.series)):
+            if notifies:
+                self.notify(step.name, "by order", _BY_ORDER)
+            return record
+        if notifies:
+            self.notify(step.name, "unmatched", _UNMATCHED)
+        return None
+
+    def _stored_key(self, name: str, key: str) -> tuple[str, str]:
+        scope, json = branch_of(self._link).scope, key.encode(errors="replace")
+        return stored_name(self._run.secret, name), self._run._input_digest(scope, json)
+
+    def _series_digest(self, series: str) -> str:
+        """Return a series as the field `work` of a record, which no rule reads for these steps."""
+        return digest(self._run.secret, series.encode(errors="replace"))[:6]
+
+    @cached_property
+    def _positions(self) -> Positions:
+        return Positions(self._run.replay.journal, self._run.number_for)
+
+    def has_step(self, name: str, key: str, position: str = "", series: str = "") -> bool:
         """Whether `step` would return a stored outcome."""
-        return self.outcome_position(name, key, position) > 0
+        return self.outcome_position(name, key, position, series) > 0
 
-    def outcome_position(self, name: str, key: str, position: str = "") -> int:
+    def outcome_position(self, name: str, key: str, position: str = "", series: str = "") -> int:
         """Return where the journal has the outcome that `step` would return, or else 0."""
-        call = self._run.describe(STEP, name, key.encode(errors="replace"))
-        matcher = self._run.replay.matcher
-        record = matcher.keyed(STEP, call.name, call.input)
-        if record is None and position:
-            call.place = self._run.number_for(position)
-            record = matcher.index.at_place(call)
+        record = self._record_for(StepKey(name, key, position, series))
         return record.ended.at if record is not None and record.ended is not None else 0
 
     @property
@@ -151,20 +285,40 @@ class KeyedSteps:
         await self._run.dispatcher.settled()
 
     async def repeat_output(self) -> None:
-        """Emit the parts of all stored steps that this run has not used."""
-        if self._run.is_collecting:
-            return
-        records = self._run.replay.journal.records.values()
+        """Emit the parts of all stored steps that this run has not used, and load their results."""
         rows = [
-            row
-            for each in records
+            (row, each)
+            for each in self._run.replay.journal.records.values()
             if not (each.is_claimed or each.is_saved)
             for row in each.rows
             if row.kind == STEP
         ]
-        for row in sorted(rows, key=lambda row: row.number):
-            for part in (await self._run.value(row)).get("parts", ()):
+        for row, record in sorted(rows, key=lambda pair: pair[0].number):
+            value = await self._run.value(row)
+            if record.began.optional and record.began.place:
+                self._results[record.began.id] = value.get("result")
+            for part in () if self._run.is_collecting else value.get("parts", ()):
                 self._task._live_output().add(exact_json.encode(part))
+
+    def notify(self, name: str, code: str, text: str) -> None:
+        """Log a notice and add it to the task, once for each name and code.
+
+        The name replaces `{name}` in the text, unless the task is sealed. Any thread can call this.
+        """
+        text = text.replace("{name}", "a call" if self.is_sealed else name)
+        notice = Notice(stored_name(self._run.secret, name), code, text)
+        _on_loop(self._task, partial(self._run.notify, notice))
+
+    async def pause_for_unused(self, name: str, key: str, detail: str) -> None:
+        """Pause the task if this step has finished, because the present code cannot reach it."""
+        record = self._record_for(StepKey(name, key))
+        if record is not None and record.has_succeeded:
+            self._run.dispatcher.stop(Mismatch(UNUSED, record, detail=detail))
+            await self.halt()
+
+    def hurry_questions(self, *, is_hurried: bool) -> None:
+        """Let the run end soon after a question, although the framework's own waits look busy."""
+        self._run.waits.question_s_max = _HURRIED_QUESTION_S if is_hurried else QUESTION_S_MAX
 
     def make_final(self, failure: Exception) -> None:
         """If the function ends with this exception, its task gets no further attempt."""
@@ -234,6 +388,77 @@ class KeyedSteps:
         self._answers = []
         for each in self._task._stored.answered:
             each.is_used |= not each.is_unread
+
+    # --- Calls that run outside a step: they may wait, or block the event loop --------------------
+
+    def observed(self, key: str = "") -> ObservedCall:
+        """Return the value of `observed_call` for the tool call with this key, or for a model."""
+        if not key:
+            return ObservedCall(self._link, is_model_request=True)
+        text = f"{self._task.id}\n{self._run.store.round}\n{self._run.floor}\n{key}"
+        return ObservedCall(self._link, hashlib.sha256(text.encode()).hexdigest()[:32])
+
+    def finished(self, step: StepKey) -> Record | None:
+        """Return the record of `add_step` with this unique key. Any thread can call this."""
+        return self._positions.with_key(*self._stored_key(step.name, step.key))
+
+    def finished_at(self, position: str) -> Record | None:
+        """Return the successful step of an earlier run at a position. Any thread can call this."""
+        record = self._positions.latest_at(position)
+        return record if record is not None and record.has_succeeded else None
+
+    def digest_of(self, step: StepKey) -> str:
+        """Return the `input` that the record of a step has."""
+        return self._stored_key(step.name, step.key)[1]
+
+    def loaded_result(self, record: Record) -> Any:
+        """Return the result of a step with a position. `repeat_output` has loaded it."""
+        return self._results.get(record.began.id)
+
+    def take(self, step: StepKey) -> Any:
+        """Like `step`, for a caller that blocks the event loop. Returns None for a new call."""
+        record = self._record_for(step, notifies=True)
+        if record is None or (result := self.loaded_result(record)) is None:
+            return None
+        self._run.replay.matcher.index.claim(record)
+        return result
+
+    @property
+    def is_checking(self) -> bool:
+        """Whether the run only checks a replay, and must not do new work."""
+        return self._run.is_checking
+
+    async def halt(self) -> NoReturn:
+        """Wait for the end of the run."""
+        await self._run.waits.halt()
+
+    def store_later(self, storing: Coroutine[Any, Any, Any] | Future[Any]) -> Future[Any]:
+        """Let a row be stored while its caller goes on. Any thread can call this."""
+        if not isinstance(storing, Future):
+            storing = asyncio.run_coroutine_threadsafe(storing, self.loop)
+        self._pending.add(storing)
+        storing.add_done_callback(self._pending.discard)
+        return storing
+
+    async def await_stored(self) -> None:
+        """Wait for the rows of `store_later`, which the end of the run would lose."""
+        pending = map(asyncio.wrap_future, self._pending.copy())
+        await asyncio.gather(*pending, return_exceptions=True)
+
+    async def add_step(self, step: StepKey, result: Any, duration_s: float = 0) -> None:
+        """Store the JSON result of a call that has finished outside a step."""
+        run = self._run
+        with self._on_its_own():
+            run.become_durable()
+            call = run.describe(STEP, step.name, step.key.encode(errors="replace"))
+            call.keyed = call.optional = True
+            call.work = self._series_digest(step.series)
+            call.place = self._positions.free_place(step.position)
+            async with run.begin(call, is_repeatable=True) as opened:
+                if opened.is_new:
+                    await run.begin_new_work()
+                    row = opened.row(STEP, {"result": result})
+                    opened.end(row, duration_ms=milliseconds(duration_s))
 
     # --- Checkpoints: rows that are read as a list ------------------------------------------------
 

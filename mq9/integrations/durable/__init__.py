@@ -3,6 +3,8 @@
 It imports no framework. docs/design/frameworks.md has the reasons.
 
 agent_run.py       model and tool calls as steps, approvals as questions, other agents as subtasks
+inner_calls.py     the calls inside the step of a tool
+streamed_run.py    a run whose events the task's function reads
 approvers.py       who may answer the question about a tool
 budget.py          the limits for model calls, and their headers
 meter.py           counts model calls, and ends a task that has used its budget

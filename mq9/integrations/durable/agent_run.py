@@ -12,12 +12,12 @@ from __future__ import annotations
 import hashlib
 import json
 import secrets
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial
-from itertools import count
+from itertools import chain, count
 from types import MethodType, SimpleNamespace
 from typing import Any, Final, Literal, NamedTuple, TypedDict, Unpack
 from weakref import WeakValueDictionary
@@ -36,6 +36,7 @@ from mq9 import (
 )
 from mq9.adapters import (
     KeyedSteps,
+    StepKey,
     WaitInsideStep,
     chain_of,
     consent_in,
@@ -50,9 +51,10 @@ from mq9.integrations.agent_output import AgentOutput
 from mq9.integrations.durable.approvers import Approvers, ApproversOption
 from mq9.integrations.durable.budget import Budget
 from mq9.integrations.durable.checkpointed import Earlier
-from mq9.integrations.durable.context_log import ContextLog
+from mq9.integrations.durable.context_log import ContextLog, KeptContext
 from mq9.integrations.durable.conversation import Conversation, Upgrade
 from mq9.integrations.durable.failures import Failures, retry_after_s
+from mq9.integrations.durable.inner_calls import DISCARDED, OuterStep, outer_step
 from mq9.integrations.durable.meter import Meter
 from mq9.integrations.durable.recorded_error import RecordedError
 from mq9.integrations.durable.spans import gen_ai_span
@@ -64,10 +66,21 @@ _CUT_CHARS: Final = (16_000, 4000, 1000)  # for the texts in a larger question
 _PART_CHARS_MAX: Final = 4000  # with these, a part is below its limit, also as sealed JSON
 _CHANGES: Final = "$context"  # in the value of a step that has changed the context
 _NAME_CHARS_MAX: Final = 60  # of a tool in the name of a row
+_NESTED: Final = "nested agent"  # the name of its first step
+_NEW_AGENT: Final = (
+    "an agent inside a tool has another prompt than in an earlier run, so it starts again. If its "
+    "prompt has the time or a random id, take it from the tool's arguments"
+)
+_NOT_ASKED: Final = (
+    "the task cannot ask to approve {name}, because its agent runs inside a step or a hook: start "
+    "that agent with `run_agent`, and name the tool around it in `tools_with_steps`"
+)
 
 _current: Final[ContextVar[AgentRun | None]] = ContextVar("agent_run", default=None)
 _scope: Final[ContextVar[str]] = ContextVar("scope", default="")
 _approval: Final[ContextVar[Answered | None]] = ContextVar("approval", default=None)
+# for the context of an agent that runs inside a step
+_inner_log: Final[ContextVar[ContextLog | None]] = ContextVar("inner_log", default=None)
 # by the running model call; the last one counts
 _billed: Final[ContextVar[list[Usage]]] = ContextVar("billed")
 # by the id of the RunningTask, which each keeps alive
@@ -85,6 +98,7 @@ class AgentOptions(TypedDict, total=False):
     during a turn. With `conversation=False`, the agent ignores the session. `hold_text` keeps text
     from the live output until guardrails have passed; by default, if the adapter finds any.
     Only `approvers` may answer the adapter's questions: one list, or one for each tool by name.
+    With `keep_context`, the next turn of a conversation gets what this one writes into the context.
     """
 
     budget: Budget
@@ -95,6 +109,7 @@ class AgentOptions(TypedDict, total=False):
     conversation: bool
     hold_text: bool
     approvers: ApproversOption | None
+    keep_context: bool
 
 
 class Recording(TypedDict, total=False):
@@ -131,6 +146,16 @@ class ModelName(NamedTuple):
     provider: str = ""
 
 
+class Prompt(NamedTuple):
+    """What tells a model call from the others in its scope.
+
+    `series` is the same for calls that differ only in their texts.
+    """
+
+    text: str
+    series: str = ""
+
+
 class ModelReply(NamedTuple):
     """The response of a model as JSON (`value`), with the model name and usage that it reports."""
 
@@ -164,6 +189,16 @@ def is_no(answer: Any) -> bool:
 def dropped_text(tool: str) -> str:
     """Say why a task pauses for a call of this tool."""
     return f"the tool {tool} is gone, or rejects the arguments"
+
+
+def gone_text(tool: str) -> str:
+    """Say why a task pauses for a finished call of this tool."""
+    return f"the tool {tool} has finished, but is gone or rejects the arguments"
+
+
+def tool_step(name: str) -> str:
+    """Return the name of the step for a tool."""
+    return f"tool {name[:_NAME_CHARS_MAX]}"
 
 
 def fits(question: Any) -> bool:
@@ -288,7 +323,7 @@ async def open_run(
     stopped: Exception | None = None
     with gen_ai_span("invoke_agent", agent_name, {"gen_ai.agent.name": agent_name}):
         scope = await run.begin(prompt, _digest(agent_name or description))
-        with _setting(_current, run), _setting(_scope, scope):
+        with setting(_current, run), setting(_scope, scope):
             try:
                 yield run
                 run.recorded_error.check()
@@ -345,6 +380,11 @@ class AgentRun:
         self._response_positions: dict[str, int] = {}  # by scope: of its latest response
         self._decisions: dict[str, bool] = {}  # by the name of the question
         self._context: ContextLog | None = None
+        self._keeps_context = options.get("keep_context", False)
+        self._kept: KeptContext | None = None
+        self._outer_step = outer_step.get()  # The one in which this agent runs.
+        self._discarded: Counter[str] | None = None  # See `OuterStep`.
+        self._finished: Counter[tuple[str, str]] = Counter()  # The steps, by name and key.
         self.origin: Any = None  # See `open_run`.
 
     @property
@@ -359,6 +399,11 @@ class AgentRun:
         """The scope of the calling code, which distinguishes its agent from others in the task."""
         return _scope.get()
 
+    @property
+    def is_inside_step(self) -> bool:
+        """Whether the caller is in the step of a tool or a guardrail, and its calls get rows."""
+        return outer_step.get() is not None and self.steps.can_record and not self.steps.can_store
+
     async def begin(self, prompt: Any, agent: str = "") -> str:
         """The first step.
 
@@ -367,6 +412,8 @@ class AgentRun:
         stored = await self.task.step(
             self._name, _step_of(agent, self._first_step), prompt, type=Any
         )
+        if self.is_inside_step:
+            stored["scope"] = self._inner_scope(agent, prompt)
         self.steps.on_agent_begun(self._name)
         self.origin = stored.get("origin")
         self.recorded_error.open(stored["scope"])
@@ -392,6 +439,7 @@ class AgentRun:
                 if isinstance(items, list)
                 else self.conversation.end([], items)
             )
+        await self.save_context()
 
     async def on_failed(self, failure: Exception) -> None:
         """Decide whether an exception of the framework ends the task or delays its retry.
@@ -431,9 +479,13 @@ class AgentRun:
     ) -> Any:
         """Run a keyed step, unless it would continue an agent that has failed."""
         await self.recorded_error.before_step(name, **keys)
+        # The outer step decides what becomes of an error, and its next try must not get it again.
+        replays_errors &= self.steps.can_store
         try:
             return await self.steps.step(name, function, replays_errors=replays_errors, **keys)
         except BaseException as failure:  # A timeout turns a cancellation into an error.
+            if isinstance(failure, Exception) and (outer := outer_step.get()) is not None:
+                outer.on_call_failed(failure)
             if not (replays_errors and isinstance(failure, Exception)):
                 self.recorded_error.on_unstored(failure)
             raise
@@ -442,7 +494,18 @@ class AgentRun:
         """Let `call_tool` and `call_other` store what their functions write into this object."""
         log = ContextLog(context, self._meter.run)
         self._context = None if context is None else log
+        self.restore_context(context, self._meter.run)
         return log
+
+    def restore_context(self, context: Any, run: object) -> None:
+        """With `keep_context`, write into the context what the earlier turns have written."""
+        if self._keeps_context and context is not None and self.conversation.is_open:
+            self._kept = KeptContext(context, run, self.conversation.earlier.context or [])
+
+    async def save_context(self) -> None:
+        """With `keep_context`, store the context for the next turn."""
+        if self._kept is not None:
+            await self.conversation.set_context(self._kept.changes())
 
     async def _tracked_step(
         self,
@@ -452,24 +515,30 @@ class AgentRun:
         *,
         replays_errors: bool = False,
     ) -> Any:
-        if not self.steps.can_store:  # the outer step has the changes
+        if not self.steps.can_record:  # the outer step has the changes
             return await self.steps.step(name, function, key=key)
-        log, has_run = self._context, False
+        # The outer step stores the changes of its inner ones too, so these have another log.
+        is_own = outer_step.get() is self._outer_step
+        log, has_run = self._context if is_own else _inner_log.get(), False
 
         async def recorded() -> Any:
             nonlocal has_run
             has_run = True
             with log.recording() if log is not None else nullcontext(list) as take_changes:
-                result, changes = await function(), take_changes()
+                result = await self._with_inner_calls(function, name, key)
+                changes = take_changes()
             return (
                 {_CHANGES: changes, "result": result} if changes or _has_changes(result) else result
             )
 
         value = await self._step(name, recorded, key=key, replays_errors=replays_errors)
+        self._finished[name, key] += 1
         if not _has_changes(value):
             return value
         if log is not None and not has_run:
             log.apply(value[_CHANGES])
+        elif is_own:  # A canceled turn keeps its tools, and so their changes.
+            await self.save_context()
         return value["result"]
 
     @asynccontextmanager
@@ -479,10 +548,61 @@ class AgentRun:
         async def new_scope(_agent: str) -> str:
             return secrets.token_hex(8)
 
-        with _setting(
-            _scope, await self.task.step("nested agent", _step_of(agent_name, new_scope), prompt)
+        with setting(
+            _scope, await self.task.step(_NESTED, _step_of(agent_name, new_scope), prompt)
         ):
             yield
+
+    @contextmanager
+    def inside_step(self, prompt: Any, agent_name: str, context: Any) -> Iterator[None]:
+        """Like `nested`, for an agent that a tool or a guardrail runs; see `is_inside_step`."""
+        log = None if context is None else ContextLog(context, self._meter.run)
+        with setting(_scope, self._inner_scope(agent_name, prompt)), setting(_inner_log, log):
+            yield
+
+    def _inner_scope(self, agent: str, prompt: Any) -> str:
+        """Return the scope of an agent inside a step, which is the same in each try of that step.
+
+        This cannot wait for a row, because a streamed run begins without `await`.
+        """
+        outer = outer_step.get()
+        assert outer is not None
+        series = f"{outer.scope} {_digest(agent)}"
+        key = f"{series} {prompt!r}"
+        step = StepKey(_NESTED, f"{key} {outer.agents[key]}", f"{series} {outer.agents[series]}")
+        outer.agents.update((key, series))
+        scope = self.steps.digest_of(step)
+        if self.steps.finished(step) is None:
+            earlier = self.steps.finished_at(step.position)
+            # Of several runs of one agent, the one at this position can be about another item.
+            if earlier is not None and self.steps.finished_at(f"{series} 1") is None:
+                return earlier.input
+            if earlier is not None:
+                self.steps.notify(_NESTED, "unmatched", _NEW_AGENT)
+            self.steps.store_later(self.steps.add_step(step, None))
+        return scope
+
+    async def _with_inner_calls(
+        self, function: Callable[[], Awaitable[Any]], name: str, key: str
+    ) -> Any:
+        """Run the function of a step so that the calls inside it get rows; see inner_calls.py."""
+        around = outer_step.get()
+        if self._discarded is None:
+            rows = [] if around else await self.steps.checkpoints(DISCARDED)
+            self._discarded = around.discarded if around else Counter(chain.from_iterable(rows))
+        step = OuterStep(_digest(name, key, self._finished[name, key]), self._discarded, around)
+        with (
+            self.steps.inner_rows(),
+            setting(outer_step, step),
+            setting(_scope, step.scope),
+            setting(_inner_log, None),
+        ):
+            try:
+                return await function()
+            except Exception as failure:  # It is raised again.
+                if positions := step.discard_for(failure):
+                    await self.steps.add_checkpoint(DISCARDED, positions, wait=False)
+                raise
 
     async def _adding(
         self, function: Callable[[], Awaitable[Any]], items: ItemsIn | None, key: str
@@ -500,7 +620,7 @@ class AgentRun:
         request: Callable[[], Awaitable[ModelReply]],
         *,
         scope: str = "",
-        prompt: str = "",
+        prompt: str | Prompt = "",
         items: ItemsIn | None = None,
         replays_errors: bool = False,
     ) -> Any:
@@ -521,24 +641,45 @@ class AgentRun:
             items,
             f"model {_digest(position)}",
         )
-        keys = {"key": f"{scope} {prompt}", "position": position} if prompt else {"key": position}
+        step = _model_step(scope, number, prompt)
+        keys = {"key": step.key, "position": step.position, "series": step.series}
+        outer = outer_step.get() if self.is_inside_step else None
+        is_renewable = outer is not None and not self._precedes_question(step)
         try:
             with self._watched():
                 value = await self._step("model", function, replays_errors=replays_errors, **keys)
         except BaseException:  # also a cancellation; it is raised again
-            if not replays_errors:  # the next call takes the place of this one
+            if outer or not replays_errors:  # the next call takes the place of this one
                 numbers.discard(number)
             raise
+        if outer is not None and is_renewable:
+            outer.on_response(position)
         self._meter.has_response = True
         self._response_positions[scope] = self.steps.position
         return value
 
-    def response_position(self, scope: str, prompt: str) -> int:
+    def _precedes_question(self, step: StepKey) -> bool:
+        stored_at = self.steps.outcome_position(*step)
+        return stored_at > 0 and stored_at < self.steps.last_question_position()
+
+    def response_position(self, scope: str, prompt: str | Prompt) -> int:
         """Return where the journal has the response that `call_model` would return, or else 0."""
-        position = f"{scope} {self._next_number(scope)}"
-        if not prompt:
-            return self.steps.outcome_position("model", position)
-        return self.steps.outcome_position("model", f"{scope} {prompt}", position)
+        return self.steps.outcome_position(*_model_step(scope, self._next_number(scope), prompt))
+
+    def take_response(self, scope: str, prompt: Prompt) -> Any:
+        """Return the stored response, or None, for a caller that blocks the event loop."""
+        number = self._next_number(scope)
+        value = self.steps.take(_model_step(scope, number, prompt))
+        if value is not None:
+            self._numbers[scope].add(number)
+            self._meter.has_response = True
+        return value
+
+    async def add_response(self, scope: str, prompt: Prompt, value: Any) -> None:
+        """Store a response whose own step has been canceled, and has counted it."""
+        number = self._next_number(scope)
+        self._numbers[scope].add(number)
+        await self.steps.add_step(_model_step(scope, number, prompt), value)
 
     def _next_number(self, scope: str) -> int:
         numbers = self._numbers[scope]
@@ -552,7 +693,7 @@ class AgentRun:
             with (
                 gen_ai_span("chat", model.name, attributes) as add_attributes,
                 self._real_call(),
-                _setting(_billed, billed),
+                setting(_billed, billed),
             ):
                 reply = await request()
                 name = reply.model or name
@@ -617,21 +758,21 @@ class AgentRun:
         with self._watched():
             if await self.was_refused(call):
                 raise Refused
-            with _setting(_approval, self._approval_of(call)), _setting(_scope, key):
+            with setting(_approval, self._approval_of(call)), setting(_scope, key):
                 if not is_step:
                     return await self._adding(function, items, key)
                 try:
                     step = partial(
                         self._adding, partial(self._run_tool, call, function, passing), items, key
                     )
-                    return await self._tracked_step(
-                        f"tool {call.name[:_NAME_CHARS_MAX]}",
-                        step,
-                        key + variant,
-                        replays_errors=replays_errors,
+                    result = await self._tracked_step(
+                        tool_step(call.name), step, key + variant, replays_errors=replays_errors
                     )
                 except _Passing as passed:
                     raise passed.args[0] from None
+        if (outer := outer_step.get()) is not None:
+            outer.on_tool_finished()
+        return result
 
     def _approval_of(self, call: ToolCall) -> Answered | None:
         # One approval without arguments covers all operations of an editor's call.
@@ -674,9 +815,15 @@ class AgentRun:
 
     def has_tool_result(self, call: ToolCall, variant: str = "") -> bool:
         """Whether `call_tool` would return a stored result."""
-        return self.steps.has_step(
-            f"tool {call.name[:_NAME_CHARS_MAX]}", key=self.key_of(call) + variant
-        )
+        return self.steps.has_step(tool_step(call.name), key=self.key_of(call) + variant)
+
+    async def check_finished(self, call: ToolCall, *, variant: str = "", scope: str = "") -> None:
+        """Pause the task if a call that the framework would drop has a stored result.
+
+        The model would be told of an error, and could call the tool again under its new name.
+        """
+        key = self.key_of(call, scope) + variant
+        await self.steps.pause_for_unused(tool_step(call.name), key, gone_text(call.name))
 
     def has_other(self, name: str, key: str) -> bool:
         """Return whether `call_other` would return a stored result."""
@@ -699,6 +846,8 @@ class AgentRun:
         """
         name = self._question_name("approve", call, scope)
         if name not in self._decisions:
+            if self.task.id and not self.steps.can_store:  # The step can catch the error below.
+                self.on_not_asked(call.name)
             described = call._replace(arguments=call.arguments or details)
             with self._watched():
                 self._decisions[name] = await self.task.ask(
@@ -708,6 +857,10 @@ class AgentRun:
                     approvers=self.approvers.of([call.name]),
                 )
         return self._decisions[name]
+
+    def on_not_asked(self, tool: str) -> None:
+        """Give a notice for an approval that an agent inside a step needs."""
+        self.steps.notify(tool[:_NAME_CHARS_MAX], "not asked", _NOT_ASKED)
 
     def has_decision(self, call: ToolCall) -> bool:
         """Whether the caller has approved or refused this call."""
@@ -853,6 +1006,18 @@ def _step_of(
     return MethodType(method, SimpleNamespace(name=agent))
 
 
+def _model_step(scope: str, number: int, prompt: str | Prompt) -> StepKey:
+    """Identify a model call. Without a prompt, its number is its key."""
+    text, series = Prompt(prompt) if isinstance(prompt, str) else prompt
+    outer = outer_step.get()
+    if outer is not None and (generation := outer.discarded[f"{scope} {number}"]):
+        scope = f"{scope}/{generation}"
+    position = f"{scope} {number}"
+    if not text:
+        return StepKey("model", position)
+    return StepKey("model", f"{scope} {text}", position, series)
+
+
 def _has_changes(value: Any) -> bool:
     return isinstance(value, dict) and _CHANGES in value
 
@@ -862,7 +1027,8 @@ def _digest(*parts: object) -> str:
 
 
 @contextmanager
-def _setting(variable: ContextVar[Any], value: Any) -> Iterator[None]:
+def setting(variable: ContextVar[Any], value: Any) -> Iterator[None]:
+    """Set a context variable during the block."""
     token = variable.set(value)
     try:
         yield

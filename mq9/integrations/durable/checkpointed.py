@@ -35,6 +35,7 @@ class Earlier(msgspec.Struct, omit_defaults=True):
     quotation: str = ""  # a message for the model, if there is no history
     has_items: bool = False  # `history` is not in the format of release 0.6
     state: Any = None
+    context: Any = None  # what the earlier turns have written into it
     until: int = 0  # the id of the last entry before this turn
     waits: bool = False  # an earlier turn is open
 

@@ -97,9 +97,12 @@ class ContextLog:
     def _take(self) -> list[Change]:
         with _lock:
             old, self._known = self._known, _snapshot(self._context)
-            changes = list(_changes(old, self._known, []))
-            changes += _links(self._known, [change for _, change in changes])
-            return [change for container, change in changes if self._is_own(container)]
+            return self._between(old, self._known)
+
+    def _between(self, old: _Node, new: _Node) -> list[Change]:
+        changes = list(_changes(old, new, []))
+        changes += _links(new, [change for _, change in changes])
+        return [change for container, change in changes if self._is_own(container)]
 
     def apply(self, changes: list[Change]) -> None:
         """Apply recorded changes to the context. Raises TaskFailed if one cannot be restored."""
@@ -141,15 +144,36 @@ class ContextLog:
         return writer is self._run
 
 
+class KeptContext(ContextLog):
+    """The context of a conversation: what its turns have changed in the one that the program gives.
+
+    So clients and the values that no tool writes still come from the program.
+    """
+
+    def __init__(self, context: Any, run: object, earlier: list[Change]) -> None:
+        super().__init__(context, run)
+        self._given = _snapshot(context)
+        for change in earlier:
+            try:
+                self.apply([change])
+            except TaskFailed as failure:  # Otherwise each later turn would fail.
+                log.warning("the conversation continues without a part of its context: %s", failure)
+
+    def changes(self) -> list[Change]:
+        """Return the changes of all turns so far."""
+        with _lock:
+            return self._between(self._given, _snapshot(self._context))
+
+
 class WorkerContext:
     """What a program has given to its worker in this `option`.
 
-    It may expect to find there what its tools write.
+    It may expect to find there what its tools write, unless it has chosen `keep_context`.
     """
 
-    def __init__(self, context: Any, option: str) -> None:
+    def __init__(self, context: Any, option: str, *, is_kept: bool = False) -> None:
         self._context, self._option = context, option
-        self._has_warned = False
+        self._has_warned = is_kept
 
     @contextmanager
     def copied(self) -> Iterator[Any]:
@@ -172,6 +196,7 @@ class WorkerContext:
                 self._has_warned = True
                 log.warning(
                     "a task has changed its own copy of `%s`, which the program and other tasks do not see. "
+                    "To keep it for the next turn of a conversation, pass keep_context=True. "
                     "To share data, put it into an instance of a plain class with methods",
                     ".".join(map(str, [self._option, *path])),
                 )

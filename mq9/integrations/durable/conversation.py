@@ -74,6 +74,7 @@ class Conversation:
         self._before: dict[str, list[Any]] = {}  # `items` by turn
         self._turns: dict[str, Turn] = {}  # as they are stored now
         self._own = Turn("")
+        self._contexts: list[Entry] = []  # They have their own form, which other readers skip.
         self._has_state = False  # the session has one
         self._has_entered = False  # in this run, and not only in a stored step
         self._is_overtaken = False  # a retry continues this turn after later ones
@@ -92,6 +93,10 @@ class Conversation:
         Such a broker gives the task to no worker of release 0.6.
         """
         return self.is_open and self._stored is not None
+
+    @property
+    def _context_form(self) -> str:
+        return f"context of {self._form}"
 
     # --- Reading ----------------------------------------------------------------------------------
 
@@ -119,6 +124,7 @@ class Conversation:
             earlier = await read_earlier(
                 self._steps, message, self._form, has_summary=bool(stored.summary)
             )
+        earlier.context = state_in(self._contexts, agent)
         return dict(msgspec.to_builtins(earlier, builtin_types=(exact_json.LongFloat,)))
 
     async def open(self, entered: dict[str, Any], turn_id: str, agent: str) -> None:
@@ -158,6 +164,9 @@ class Conversation:
             stored = await self._link.read(enter=enter)
         if stored is not None and not stored.waits:
             self._stored = stored
+            self._contexts = [
+                each for each in stored.entries.values() if each.get("form") == self._context_form
+            ]
             stored.entries = {
                 number: entry
                 for number, entry in stored.entries.items()
@@ -231,9 +240,18 @@ class Conversation:
                 self.state, state, state_in(self._stored.entries.values(), self._agent)
             )
         self._has_state = True
-        entry = {"form": self._form, "agent": self._agent, "state": state}
+        await self._replace_state(self._form, state)
+
+    async def set_context(self, changes: list[Any]) -> None:
+        """Replace what the turns so far have written into the context."""
+        if self.has_entries and not self.has_failed:
+            async with self._lock:
+                await self._replace_state(self._context_form, changes)
+
+    async def _replace_state(self, form: str, state: Any) -> None:
+        entry = {"form": form, "agent": self._agent, "state": state}
         with _final_refusals():
-            await self._link.append(self.earlier.session, entry, key=f"{self._form} {self._agent}")
+            await self._link.append(self.earlier.session, entry, key=f"{form} {self._agent}")
 
     async def end(self, items: list[Any], state: Any) -> None:
         """Store what differs from the whole history of the framework."""

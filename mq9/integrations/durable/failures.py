@@ -76,6 +76,12 @@ class Failures:
         return isinstance(failure, self._final)
 
 
+def refuses_stream_options(failure: Exception) -> bool:
+    """Whether a server does not know the field with which a request asks for a stream's usage."""
+    is_refusal = getattr(failure, "status_code", None) in REFUSED_STATUSES
+    return is_refusal and any(each in str(failure) for each in ("stream_options", "include_usage"))
+
+
 def retry_after_s(failure: BaseException) -> float:
     """How long the provider wants to be left alone; 0 if it has not said so.
 

@@ -43,9 +43,9 @@ class RecordedError:
         """Return whether the exception comes from a call that a replay would make again."""
         return any(each in self._unstored for each in chain_of(failure, with_context=True))
 
-    async def before_step(self, name: str, key: str, position: str = "") -> None:
+    async def before_step(self, name: str, key: str, position: str = "", series: str = "") -> None:
         """Stop the framework if the step would do new work for a run that has failed."""
-        if self.exists and not self._steps.has_step(name, key, position):
+        if self.exists and not self._steps.has_step(name, key, position, series):
             # The framework cancels the parallel tools, which must first restore their context.
             await self._steps.settled()
             self.check()

@@ -10,6 +10,15 @@ with importing("langgraph", "langchain-core"):
     from mq9.integrations.langgraph.checkpoints import TaskSaver
     from mq9.integrations.langgraph.conversation import MESSAGES
     from mq9.integrations.langgraph.tools import agent_tool
-    from mq9.integrations.langgraph.worker import INTERRUPT, Graph, graph_worker
+    from mq9.integrations.langgraph.worker import INTERRUPT, Graph, graph_worker, run_graph_streamed
 
-__all__ = ["INTERRUPT", "MESSAGES", "Budget", "Graph", "TaskSaver", "agent_tool", "graph_worker"]
+__all__ = [
+    "INTERRUPT",
+    "MESSAGES",
+    "Budget",
+    "Graph",
+    "TaskSaver",
+    "agent_tool",
+    "graph_worker",
+    "run_graph_streamed",
+]

@@ -149,7 +149,9 @@ async def open_effects(
 ) -> AsyncIterator[Effects]:
     """Repeat the effects of earlier runs, and yield the `Effects` that records new ones."""
     await run.steps.repeat_output()
-    log, rows = ContextLog(context, object()), await run.steps.checkpoints(_EFFECTS)
+    writer = object()
+    run.restore_context(context, writer)
+    log, rows = ContextLog(context, writer), await run.steps.checkpoints(_EFFECTS)
     for row in rows:
         log.apply(row["context"])
     with log.recording() as take_changes:

@@ -3,12 +3,11 @@
 LangChain has no interface that wraps a call, so this module joins its parts:
 
 callback `on_chat_model_start`    a call begins
-`_generate_with_cache`, wrapped   the step begins. A stored response replaces the request
+the wrapper of the request        the step begins. A stored response replaces the request
 callback `on_llm_new_token`       live output
 callback `on_llm_end`             the step has its response, and is stored
 
-A call of `stream` is only counted. The global cache could replace the wrapper, but LangChain would
-then serialize each prompt in the process, which costs as much as its request.
+model_wrappers.py has the wrappers.
 """
 
 from __future__ import annotations
@@ -19,12 +18,10 @@ from collections.abc import Coroutine, Sequence
 from concurrent.futures import Future
 from contextvars import copy_context
 from copy import deepcopy
-from functools import cache, wraps
 from typing import Any, Final, TypeVar
 from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
-from langchain_core.language_models import BaseChatModel
 from langchain_core.load import dumps
 from langchain_core.messages import (
     AIMessageChunk,
@@ -33,23 +30,22 @@ from langchain_core.messages import (
     message_to_dict,
     messages_from_dict,
 )
+from langchain_core.messages.ai import add_ai_message_chunks
 from langchain_core.outputs import ChatGeneration, ChatResult, Generation, LLMResult
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.constants import TAG_NOSTREAM
-from langgraph.errors import GraphBubbleUp, GraphInterrupt
 from pydantic_core import to_jsonable_python
 
-from mq9 import RetryLater, Usage
+from mq9 import Usage
 from mq9.adapters import running_loop
-from mq9.errors import Mq9Error
 from mq9.integrations.agent_output import AgentOutput
-from mq9.integrations.durable.agent_run import AgentRun, ModelName, ModelReply
+from mq9.integrations.durable.agent_run import AgentRun, ModelName, ModelReply, Prompt
 from mq9.integrations.durable.failures import Truncated
 from mq9.integrations.langgraph.checkpoints import TASK_PREFIX
 from mq9.integrations.langgraph.conversation import item_of
+from mq9.integrations.langgraph.direct_tools import BLOCKS, DirectTools, place_in
 from mq9.integrations.langgraph.effects import NODE, Effects, source_of
-from mq9.integrations.langgraph.node_responses import NodeResponses, Response
-from mq9.integrations.langgraph.questions import is_caused_by_answer
+from mq9.integrations.langgraph.node_responses import NodeResponses, Response, is_question
 
 Result = TypeVar("Result")
 
@@ -82,13 +78,17 @@ class _Call:
         """Create a call. Without `effects`, its response is neither emitted nor added to a turn."""
         self.is_open = True
         self.has_step = False
+        self.is_unread = True  # Its response has neither ended nor failed.
         self.began_on_loop = running_loop() is run.steps.loop
         self.run, self.response = run, response
-        self._metadata, self._scope, self._effects = metadata, response.scope, effects
+        self.node: str = metadata.get(NODE, "")
+        self.prompt = Prompt("")
+        self.chunks: list[Any] = []  # Those that the node has read from `stream`.
+        self._metadata, self.scope, self._effects = metadata, response.scope, effects
         self._model = ModelName(
             metadata.get("ls_model_name") or "", metadata.get("ls_provider") or ""
         )
-        self._source = source_of(metadata.get(NODE, ""))
+        self._source = source_of(self.node)
         self._output = effects.output_of(self._source).response() if effects else None
         self._seen: dict[str, Any] = {}  # the metadata of all chunks
         self._billed = Usage()
@@ -97,20 +97,30 @@ class _Call:
         self._reply: Future[ModelReply] = Future()
         self._step: Future[Any]
 
-    def prompt_of(self, messages: list[BaseMessage], *, may_be_stored: bool) -> str:
-        """Return the text that distinguishes this call from other calls of its node."""
+    def identify(
+        self, messages: list[BaseMessage], node_scope: str, *, may_be_stored: bool
+    ) -> None:
+        """Set the prompt, which distinguishes this call from other calls of its node.
+
+        Up to release 0.10, the calls inside a tool that a node calls had the scope of the node.
+        """
+        kind = [self._model.name, self._metadata["schemas"]]
+        text = repr([*kind, *(each.content for each in messages)])
         if may_be_stored:
             of_release_6 = dumps([each.model_copy(update={"id": None}) for each in messages])
-            if self.run.steps.has_step("model", f"{self._scope} {of_release_6}"):
-                return of_release_6
-        return repr(
-            [self._model.name, self._metadata["schemas"], *(each.content for each in messages)]
-        )
+            if self.run.steps.has_step("model", f"{self.scope} {of_release_6}"):
+                text = of_release_6
+        is_in_tool = self.response.node != self.node
+        if is_in_tool and self.run.steps.has_step("model", f"{node_scope} {text}"):
+            self.scope = node_scope
+        self.prompt = Prompt(text, repr([*kind, len(messages)]))
+        self.response.prompt = text
 
-    def begin(self, prompt: str) -> None:
-        """Start the step of the call. With an empty prompt, no later run reuses the response."""
+    def begin(self) -> None:
+        """Start the step of the call. Without a prompt, no later run reuses the response."""
         self.has_step = True
-        scope = self._scope if prompt else secrets.token_hex(8)
+        scope = self.scope if self.prompt.text else secrets.token_hex(8)
+        prompt = self.prompt if self.prompt.text else ""
         step = self.run.call_model(
             self._model, self._wait_for_reply, scope=scope, prompt=prompt, items=self._items_in
         )
@@ -131,7 +141,7 @@ class _Call:
     def _items_in(self, value: Any) -> list[Any]:
         if (
             self._effects is None
-            or TASK_PREFIX in self._scope
+            or TASK_PREFIX in self.scope
             or not value[0]["data"].get("tool_calls")
         ):
             return []
@@ -159,8 +169,10 @@ class _Call:
         Raises Truncated if LangChain has added the last chunk itself, because the provider sent
         none.
         """
+        if not self.is_open:  # The chunk is a stored response.
+            return
         if not self.has_step:
-            self.begin("")
+            self.begin()
         usage = getattr(chunk, "usage_metadata", None) or {}
         self._billed += Usage(
             0 if self._billed else 1, usage.get("input_tokens", 0), usage.get("output_tokens", 0)
@@ -179,19 +191,30 @@ class _Call:
 
     async def finish(self, generations: Sequence[Generation]) -> None:
         """Give the response to the step, and if possible wait until the step is stored."""
-        self.is_open = False
+        self.is_open = self.is_unread = False
         if not self.has_step:
-            self.begin("")
+            self.begin()
+        reply = _reply_with(generations)
         if self._reply.set_running_or_notify_cancel():
-            self._reply.set_result(_reply_with(generations))
-        if self._can_wait:
-            value = await asyncio.wrap_future(self._step)
-            if self.response.prompt:  # No later run gets the response of any other call.
-                self.response.value = value
+            self._reply.set_result(reply)
+        storing = self.run.steps.store_later(self._step)
+        value = await asyncio.wrap_future(storing) if self._can_wait else reply.value
+        if self.prompt.text:  # No later run gets the response of any other call.
+            self.response.value = value
+
+    def keep_chunks(self) -> None:
+        """Store what the node has read of a stream that it has left, because a question follows."""
+        self.cancel()
+        self.is_open = False
+        message = add_ai_message_chunks(*self.chunks)
+        self.response.value = _reply_with([ChatGeneration(message=message)]).value
+        storing = self.run.add_response(self.scope, self.prompt, self.response.value)
+        self.run.steps.store_later(storing)
 
     async def fail(self, failure: BaseException) -> None:
         """Fail or cancel the step of the call. After failing it, wait for its end if possible."""
         self.is_open = False
+        self.is_unread = not isinstance(failure, Exception)
         if not (
             self.has_step
             and isinstance(failure, Exception)
@@ -250,48 +273,6 @@ def _reply_with(generations: Sequence[Any]) -> ModelReply:
     )
 
 
-@cache
-def _wrap_models() -> None:
-    """Patch `BaseChatModel`, once per process, to return stored responses.
-
-    A call without the `ModelSteps` callback is not affected.
-    """
-    generate, agenerate = (
-        vars(BaseChatModel)[name] for name in ("_generate_with_cache", "_agenerate_with_cache")
-    )
-
-    def generate_once(
-        model: Any, messages: Any, stop: Any = None, run_manager: Any = None, **options: Any
-    ) -> Any:
-        steps, stored = _steps_in(run_manager), None
-        if steps is not None and running_loop() is not steps.run.steps.loop:
-            stored = _on_loop(steps.run, steps.stored(run_manager.run_id, messages)).result()
-        return stored or generate(model, messages, stop=stop, run_manager=run_manager, **options)
-
-    async def agenerate_once(
-        model: Any, messages: Any, stop: Any = None, run_manager: Any = None, **options: Any
-    ) -> Any:
-        steps = _steps_in(run_manager)
-        stored = await steps.stored(run_manager.run_id, messages) if steps is not None else None
-        return stored or await agenerate(
-            model, messages, stop=stop, run_manager=run_manager, **options
-        )
-
-    for original, wrapper in ((generate, generate_once), (agenerate, agenerate_once)):
-        setattr(BaseChatModel, original.__name__, wraps(original)(wrapper))
-
-
-def _steps_in(run_manager: Any) -> ModelSteps | None:
-    return next(
-        (
-            each
-            for each in reversed(getattr(run_manager, "handlers", ()))
-            if isinstance(each, ModelSteps)
-        ),
-        None,
-    )
-
-
 class ModelSteps(BaseCallbackHandler):
     """The callbacks for one run of a graph."""
 
@@ -303,14 +284,13 @@ class ModelSteps(BaseCallbackHandler):
         self._responses = responses
         self._calls: dict[UUID, _Call] = {}
         self._nodes: dict[UUID, str] = {}  # those that run
+        self._streams: dict[str, list[_Call]] = {}  # by running node: its new calls of `stream`
         self._has_new_response = False
+        self.tools = DirectTools(run, effects, responses)
 
     @classmethod
     async def open(cls, run: AgentRun, effects: Effects) -> ModelSteps:
-        _wrap_models()
-        return (_StreamedSteps if run.streams else cls)(
-            run, effects, await NodeResponses.open(run.steps)
-        )
+        return (_StreamedSteps if run.streams else cls)(run, effects, await NodeResponses.open(run))
 
     def on_chat_model_start(
         self, serialized: Any, messages: Any, *, run_id: UUID, **fields: Any
@@ -325,27 +305,60 @@ class ModelSteps(BaseCallbackHandler):
         self._calls[run_id] = _Call(
             self.run,
             metadata,
-            self._responses.begin(node),
+            self._responses.begin(place_in(node)),
             self._effects if is_shown else None,
         )
 
     async def stored(self, run_id: UUID, messages: list[BaseMessage]) -> ChatResult | None:
         """Begin the step of a call, and return its stored result, or None if it needs a request."""
+        call = self._identified(run_id, messages)
+        if call is None:
+            return None
+        if not call.is_open:
+            return ChatResult(generations=_generations_in(call.response.value))
+        call.begin()
+        generations = await call.stored()
+        return None if generations is None else ChatResult(generations=generations)
+
+    def stored_blocking(self, run_id: UUID, messages: list[BaseMessage]) -> ChatResult | None:
+        """Like `stored`, for a caller without `async`."""
+        if running_loop() is not self.run.steps.loop:
+            return _on_loop(self.run, self.stored(run_id, messages)).result()
+        call = self._identified(run_id, messages)
+        if call is None:
+            return None
+        if call.is_open:
+            call.response.value = self.run.take_response(call.scope, call.prompt)
+        if call.response.value is not None:
+            call.is_open = False
+            return ChatResult(generations=_generations_in(call.response.value))
+        if self.run.steps.can_record:
+            self.run.steps.notify("model", "blocks", BLOCKS)
+        call.begin()
+        return None
+
+    def _identified(self, run_id: UUID, messages: list[BaseMessage]) -> _Call | None:
+        """Return a call that has no step yet. It is not open if this run has its response."""
         call = self._calls.get(run_id)
         if call is None or call.has_step:
             return None
-        response = call.response
-        response.prompt = call.prompt_of(messages, may_be_stored=not self._has_new_response)
-        if self._responses.reuse(response):
+        node_scope = self._responses.scope_of(call.node)
+        call.identify(messages, node_scope, may_be_stored=not self._has_new_response)
+        if self._responses.reuse(call.response):
             call.is_open = False
-            return ChatResult(generations=_generations_in(response.value))
-        response.position = (
-            self.run.response_position(response.scope, response.prompt)
-            or self.run.steps.last_question_position()
-        )
-        call.begin(response.prompt)
-        generations = await call.stored()
-        return None if generations is None else ChatResult(generations=generations)
+        else:
+            call.response.position = (
+                self.run.response_position(call.scope, call.prompt)
+                or self.run.steps.last_question_position()
+            )
+        return call
+
+    def on_read(self, run_id: UUID, chunk: Any) -> None:
+        """Note that `stream` yields a new chunk to the node."""
+        if (call := self._calls.get(run_id)) is not None and call.prompt.text:
+            if not call.chunks:
+                self._streams.setdefault(call.node, []).append(call)
+            call.chunks.append(chunk)
 
     def on_llm_new_token(self, token: Any, *, run_id: UUID, chunk: Any = None, **_: Any) -> None:
         if (call := self._calls.get(run_id)) is not None:
@@ -362,31 +375,29 @@ class ModelSteps(BaseCallbackHandler):
 
     def on_chain_start(self, serialized: Any, inputs: Any, *, run_id: UUID, **fields: Any) -> None:
         if any(tag.startswith(_NODE_TAG) for tag in fields.get("tags") or ()):
-            self._nodes[run_id] = (fields.get("metadata") or {}).get(NODE, "")
+            node = self._nodes[run_id] = (fields.get("metadata") or {}).get(NODE, "")
+            self.tools.on_running(node)
 
     def on_chain_end(self, outputs: Any, *, run_id: UUID, **_: Any) -> None:
-        self._responses.on_finished(self._nodes.pop(run_id, ""))
+        if (node := self._nodes.pop(run_id, None)) is not None:
+            self._streams.pop(node, None)
+            self._responses.on_finished(node)
+            self.tools.on_left(node, has_finished=True)
 
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
-        """Decide which responses the node gets again; see node_responses.py."""
-        node = self._nodes.pop(run_id, None)
-        if node is None:
+        if (node := self._nodes.pop(run_id, None)) is None:
             return
-        # After an unusable answer, the caller gets the same question, which can quote a response.
-        if isinstance(error, GraphInterrupt) or is_caused_by_answer(error):
-            self._responses.on_interrupted(node)
-            return
-        is_failure = isinstance(error, Exception) and not isinstance(
-            error, GraphBubbleUp | RetryLater | Mq9Error
-        )
-        blames_responses = is_failure and not self.run.failures.is_of_call(error)
-        for ref, value in self._responses.on_failed(node, blames_responses=blames_responses):
-            _on_loop(self.run, self.run.steps.add_checkpoint(ref, value))
+        for call in self._streams.pop(node, ()):
+            if call.is_unread and is_question(error):
+                call.keep_chunks()
+        self._responses.on_raised(node, error)
+        self.tools.on_left(node)
 
     def close(self) -> None:
         """Cancel the open calls when the graph has ended: a node can abandon a stream."""
         for call in self._calls.values():
             call.cancel()
+        self.run.steps.hurry_questions(is_hurried=False)
 
 
 class _StreamedSteps(ModelSteps):

@@ -11,7 +11,13 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Any, Final, Self
 
-from mq9.adapters import FAILED_NODE, KeyedSteps
+from langgraph.errors import GraphBubbleUp, GraphInterrupt
+
+from mq9 import RetryLater
+from mq9.adapters import FAILED_NODE
+from mq9.errors import Mq9Error
+from mq9.integrations.durable.agent_run import AgentRun
+from mq9.integrations.langgraph.questions import is_caused_by_answer
 
 _KEPT: Final = 5  # `ref` of the rows with a node, and the generations of its kept responses
 
@@ -34,11 +40,16 @@ class Response:
         return f"{self.node} {self.generation}"
 
 
-class NodeResponses:
-    """The responses of all nodes in one run of a graph."""
+def is_question(error: BaseException) -> bool:
+    """Whether a question follows. After an unusable answer, the caller gets the same one again."""
+    return isinstance(error, GraphInterrupt) or is_caused_by_answer(error)
 
-    def __init__(self, steps: KeyedSteps, failures: list[str], kept: list[Any]) -> None:
-        self._steps = steps
+
+class NodeResponses:
+    """The responses of all nodes in one run of a graph. A tool that a node calls counts as one."""
+
+    def __init__(self, run: AgentRun, failures: list[str], kept: list[Any]) -> None:
+        self._run, self._steps = run, run.steps
         self._failures = Counter(failures)  # by node
         self._kept: dict[str, list[int]] = dict(kept)  # by node: for its first calls
         self._current: dict[str, list[Response]] = {}  # by running node, in the order of its calls
@@ -46,8 +57,10 @@ class NodeResponses:
         self._reusable: dict[str, list[Response]] = {}
 
     @classmethod
-    async def open(cls, steps: KeyedSteps) -> Self:
-        return cls(steps, await steps.checkpoints(FAILED_NODE), await steps.checkpoints(_KEPT))
+    async def open(cls, run: AgentRun) -> Self:
+        return cls(
+            run, await run.steps.checkpoints(FAILED_NODE), await run.steps.checkpoints(_KEPT)
+        )
 
     def begin(self, node: str) -> Response:
         """Add the next call of a node."""
@@ -55,6 +68,10 @@ class NodeResponses:
         generation = kept[len(earlier)] if len(earlier) < len(kept) else self._failures[node]
         earlier.append(response := Response(node, generation))
         return response
+
+    def scope_of(self, node: str) -> str:
+        """Return the scope of the node's new responses."""
+        return Response(node, self._failures[node]).scope
 
     def reuse(self, response: Response) -> bool:
         """Fill in what the node has already got for this call in this run, if anything."""
@@ -73,7 +90,19 @@ class NodeResponses:
     def on_interrupted(self, node: str) -> None:
         self._keep_for_this_run(node, self._current.pop(node, []))
 
-    def on_failed(self, node: str, *, blames_responses: bool) -> list[tuple[int, Any]]:
+    def on_raised(self, node: str, error: BaseException) -> None:
+        """Decide which responses the node gets again. Any thread can call this."""
+        if is_question(error):
+            self.on_interrupted(node)
+            return
+        is_failure = isinstance(error, Exception) and not isinstance(
+            error, GraphBubbleUp | RetryLater | Mq9Error
+        )
+        blames_responses = is_failure and not self._run.failures.is_of_call(error)
+        for ref, value in self._on_failed(node, blames_responses=blames_responses):
+            self._steps.store_later(self._steps.add_checkpoint(ref, value))
+
+    def _on_failed(self, node: str, *, blames_responses: bool) -> list[tuple[int, Any]]:
         """Keep the responses that precede a question. Returns the checkpoints to store."""
         responses = self._current.pop(node, [])
         if not responses:

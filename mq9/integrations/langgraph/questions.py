@@ -6,6 +6,7 @@ See docs/design/frameworks.md.
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 from collections.abc import Iterator, Sequence
 from functools import wraps
@@ -35,7 +36,7 @@ from mq9.adapters import (
     running_loop,
 )
 from mq9.common.files import exact_json
-from mq9.integrations.durable.agent_run import AgentRun, dropped_text
+from mq9.integrations.durable.agent_run import AgentRun, ToolCall, dropped_text
 from mq9.integrations.langgraph.answers import (
     answer_rules,
     may_approve,
@@ -126,6 +127,7 @@ class Questions(BaseCallbackHandler):
         `graph` has the checkpointer. Nothing has run yet, so the earlier code can continue.
         """
         steps, saver = self._run.steps, graph.checkpointer
+        await self._check_finished_calls(graph, levels)
         asked = await steps.unused_questions()
         if not (asked and isinstance(saver, BaseCheckpointSaver) and may_approve(asked[-1].answer)):
             return
@@ -140,6 +142,18 @@ class Questions(BaseCallbackHandler):
             for question in await steps.unused_questions(note.name):
                 if may_approve(question.answer):
                     await steps.pause_as_undone(question, dropped_text(call["name"]))
+
+    async def _check_finished_calls(self, graph: AnyGraph, levels: list[Level]) -> None:
+        """Pause the task if a node that runs again would refuse a call that has finished."""
+        for level in levels:
+            outer = level.state.config["configurable"].get("checkpoint_ns")
+            nodes = [f"{task.name}:{task.id}" for task in level.state.tasks if task.result is None]
+            for call in (each for each in open_calls(level.state) if not can_make(graph, each)):
+                named = ToolCall(call["name"], call["id"] or "", json.dumps(call["args"]))
+                for node in nodes:
+                    await self._run.check_finished(
+                        named, scope=f"{outer}|{node}" if outer else node
+                    )
 
     async def _note_new(self, note: _Note, question: Any, levels: list[Level]) -> None:
         """Store the note of a new question, with the calls that `check_changes` protects."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
 from uuid import uuid4
@@ -25,7 +26,13 @@ from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 from pydantic import ValidationError
 
-from mq9.integrations.durable.agent_run import ToolCall, ask_agent, current_run, tool_name_for
+from mq9.integrations.durable.agent_run import (
+    ToolCall,
+    ask_agent,
+    current_run,
+    setting,
+    tool_name_for,
+)
 from mq9.integrations.langgraph.checkpoints import TASK_PREFIX, decode, encode
 from mq9.integrations.langgraph.conversation import item_of
 from mq9.integrations.langgraph.effects import current_effects, tool_messages_in
@@ -33,6 +40,7 @@ from mq9.integrations.langgraph.synchronous import is_threaded_node, running_nod
 
 _SUBTASK: Final = "mq9_subtask"  # in the metadata of a tool
 _serde: Final = JsonPlusSerializer()
+_node_tool: Final[ContextVar[BaseTool | None]] = ContextVar("node_tool", default=None)
 
 
 def agent_tool(
@@ -66,6 +74,16 @@ def agent_tool(
         return_direct=hand_off,
         metadata={_SUBTASK: True},
     )
+
+
+def is_subtask(tool: BaseTool) -> bool:
+    """Whether `agent_tool` has made this tool."""
+    return _SUBTASK in (tool.metadata or {})
+
+
+def is_step_of_node(tool: BaseTool) -> bool:
+    """Whether a `ToolNode` is calling this tool through this module."""
+    return _node_tool.get() is tool
 
 
 def make_tools_steps(graph: Pregel[Any, Any, Any, Any]) -> None:
@@ -121,7 +139,7 @@ async def _invoke(
     node, call_id = running_node(), call["id"] or ""
 
     async def own_task() -> Any:
-        is_step = not (run.has_steps(tool.name) or _SUBTASK in (tool.metadata or {}))
+        is_step = not (run.has_steps(tool.name) or is_subtask(tool))
         outcome, named = (
             partial(_outcome_of, tool, call),
             ToolCall(tool.name, call_id, _arguments_in(tool, call)),
@@ -141,7 +159,8 @@ async def _invoke(
 
 
 async def _outcome_of(tool: BaseTool, call: dict[str, Any]) -> dict[str, Any]:
-    result = await tool.ainvoke(call, get_config())
+    with setting(_node_tool, tool):
+        result = await tool.ainvoke(call, get_config())
     # the graph would add these later, and the conversation would have two versions
     for message in tool_messages_in(result):
         message.id = message.id or str(uuid4())

@@ -11,11 +11,11 @@ from __future__ import annotations
 import logging
 import secrets
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from langchain_core.messages import AIMessage
@@ -28,12 +28,13 @@ from langgraph.graph.state import CompiledStateGraph
 from langgraph.pregel import Pregel
 from langgraph.types import StateSnapshot
 
-from mq9 import RunningTask
+from mq9 import RunningTask, current_task
 from mq9.common.files import exact_json
 from mq9.errors import error
 from mq9.integrations.agent_output import AgentOutput, Hold
-from mq9.integrations.durable.agent_run import AgentRun, Framework, open_run, split_options
+from mq9.integrations.durable.agent_run import AgentRun, Framework, open_run, setting, split_options
 from mq9.integrations.durable.context_log import WorkerContext
+from mq9.integrations.durable.streamed_run import OnEvent, StreamedRun
 from mq9.integrations.langgraph.breakpoints import find_breakpoints, levels_of
 from mq9.integrations.langgraph.checkpoints import TASK_PREFIX, TaskSaver
 from mq9.integrations.langgraph.conversation import (
@@ -44,9 +45,11 @@ from mq9.integrations.langgraph.conversation import (
     upgrade,
     without_lone_prompt,
 )
+from mq9.integrations.langgraph.direct_tools import current_tools, wrap_tools
 from mq9.integrations.langgraph.effects import Effects, open_effects
 from mq9.integrations.langgraph.graph_calls import GraphCall, Lineage, graph_call
 from mq9.integrations.langgraph.guardrails import can_refuse_text
+from mq9.integrations.langgraph.model_wrappers import wrap_models
 from mq9.integrations.langgraph.models import ModelSteps
 from mq9.integrations.langgraph.questions import Questions, is_caused_by_answer
 from mq9.integrations.langgraph.results import Results
@@ -77,6 +80,56 @@ def graph_worker(
     In a conversation, an output has the messages of all turns. With `earlier_messages=False`, it
     has only those of its own.
     """
+    return _worker(graph, options, earlier_messages=earlier_messages)
+
+
+def run_graph_streamed(
+    graph: Graph,
+    payload: Any,
+    *,
+    stream_mode: str | Sequence[str] = "updates",
+    earlier_messages: bool | None = None,
+    **options: Any,
+) -> StreamedRun[Any]:
+    """Run a graph as `graph_worker` does, with the events of `astream` in `stream_events()`.
+
+    A replay skips finished nodes, and so their events. `result` has the whole output.
+    """
+
+    async def run(on_event: OnEvent) -> Any:
+        task = current_task()
+        if not isinstance(task, RunningTask):
+            raise error("INVALID_REQUEST", reason="a graph needs a worker's function with `async`")
+        reader = _Reader(stream_mode, on_event)
+        work = _worker(graph, options, earlier_messages=earlier_messages, reader=reader)
+        return await work(payload, task)
+
+    return StreamedRun(run)
+
+
+class _Reader(NamedTuple):
+    """The program's reader of events. Like `astream`, it names the mode only if it has a list."""
+
+    mode: str | Sequence[str] = ()
+    on_event: OnEvent = lambda _: None
+
+    @property
+    def modes(self) -> Sequence[str]:
+        return [self.mode] if isinstance(self.mode, str) else self.mode
+
+    def on_streamed(self, path: Sequence[str], mode: str, value: Any) -> None:
+        is_own_task = mode == "updates" and all(name.startswith(TASK_PREFIX) for name in value)
+        if mode in self.modes and not is_own_task and (mode == "messages" or not path):
+            self.on_event(value if isinstance(self.mode, str) else (mode, value))
+
+
+def _worker(
+    graph: Graph,
+    options: dict[str, Any],
+    *,
+    earlier_messages: bool | None,
+    reader: _Reader | None = None,
+) -> Callable[[Any, RunningTask], Awaitable[Any]]:
     if not isinstance(graph, Pregel):
         raise error(
             "INVALID_REQUEST",
@@ -87,6 +140,8 @@ def graph_worker(
         log.warning(
             "each task is a thread of its own, so `thread_id` is ignored: for a chat, submit with `session` and `context`"
         )
+    wrap_models()
+    wrap_tools()
     make_tools_steps(graph)
     for each in with_subgraphs(graph):
         move_into_threads(each)
@@ -99,7 +154,7 @@ def graph_worker(
         "langgraph", _final_errors(), skips_steps=True, upgrade=partial(upgrade, serde)
     )
     holds_text = own.get("hold_text", can_refuse_text(graph))
-    given = WorkerContext(others.get("context"), "context")
+    given = WorkerContext(others.get("context"), "context", is_kept=own.get("keep_context", False))
     results = Results(graph, earlier_messages=earlier_messages)
 
     async def work(payload: Any, task: RunningTask) -> Any:
@@ -122,8 +177,10 @@ def graph_worker(
                         effects,
                         await Questions.open(run, graph),
                         thread_id,
+                        reader or _Reader(),
                     )
                     state = await driver.run_graph(graph, payload, others | {"context": context})
+            await run.save_context()
         match state.values:
             case {"messages": [*_, AIMessage() as last]} if holds_text and run.streams:
                 output.response().text(str(last.text))
@@ -181,6 +238,7 @@ class _Driver:
     effects: Effects
     questions: Questions
     thread_id: str
+    reader: _Reader
     own_saver: BaseCheckpointSaver[Any] | None = None
 
     async def run_graph(self, graph: Graph, payload: Any, options: dict[str, Any]) -> StateSnapshot:
@@ -203,7 +261,8 @@ class _Driver:
             graph = graph.copy(
                 {"checkpointer": self.questions.guarded(saver, self.effects), **breakpoints}
             )
-            state = await self._run_to_end(graph, payload, options | {"config": config})
+            with setting(current_tools, models.tools):
+                state = await self._run_to_end(graph, payload, options | {"config": config})
         if self.run.conversation.is_open:
             await self.thread.end(graph, config, state)
         return state
@@ -252,6 +311,7 @@ class _Driver:
             try:
                 await self._advance(graph, next_input, options)
             except Exception as failure:  # only an unusable answer is handled here
+                await self.run.steps.await_stored()
                 if _refuses_input(failure) and not self.run.failures.is_of_call(failure):
                     await self.run.conversation.revise(without_lone_prompt)
                 if not (state.interrupts and is_caused_by_answer(failure)):
@@ -273,15 +333,13 @@ class _Driver:
 
     async def _advance(self, graph: Graph, next_input: Any, options: dict[str, Any]) -> None:
         """Run the graph until it ends or pauses."""
-        modes: list[Any] = (
-            ["updates", "custom", "values"]
-            if self.run.conversation.is_open
-            else ["updates", "custom"]
-        )
+        has_thread = self.run.conversation.is_open
+        modes: list[Any] = list({"updates", "custom", *["values"] * has_thread, *self.reader.modes})
         events: Any = graph.astream(
             next_input, stream_mode=modes, durability="sync", subgraphs=True, **options
         )
         async for path, mode, value in events:
+            self.reader.on_streamed(path, mode, value)
             if mode == "custom":
                 self.effects.on_custom("|".join(path), value)
             elif mode == "updates":
@@ -289,8 +347,9 @@ class _Driver:
                 nodes = [name for name in value if not name.startswith(TASK_PREFIX)]
                 if nodes and not path and INTERRUPT not in nodes:
                     await self.run.task.progress({"finished": nodes})
-            elif not path:
+            elif mode == "values" and has_thread and not path:
                 await self.thread.on_values(graph, value)
+        await self.run.steps.await_stored()
         await self.effects.save(has_paused=True)
 
 

@@ -9,7 +9,7 @@ from mq9.integrations.durable.versions import importing
 
 with importing("openai-agents"):
     from mq9.integrations.openai_agents.models import agent_hand_off
-    from mq9.integrations.openai_agents.runner import agent_worker, run_agent
+    from mq9.integrations.openai_agents.runner import agent_worker, run_agent, run_agent_streamed
     from mq9.integrations.openai_agents.tools import agent_tool
 
 __all__ = [
@@ -19,4 +19,5 @@ __all__ = [
     "agent_worker",
     "current_approval",
     "run_agent",
+    "run_agent_streamed",
 ]

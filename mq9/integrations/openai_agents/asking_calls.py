@@ -29,8 +29,10 @@ def with_asking_calls(response: dict[str, Any], tools: list[Tool], run: AgentRun
 
 
 async def check_asking_calls(response: dict[str, Any], tools: list[Tool], run: AgentRun) -> None:
-    """Pause the task if such a call has not run, and is no longer valid."""
+    """Pause the task if such a call is no longer valid, or a finished one has lost its tool."""
     for call in _calls_in(response):
+        if not _tools_for(call, tools):
+            await run.check_finished(call)
         if call.id not in response.get(_VALID, ()) or run.has_tool_result(call):
             continue
         if not any(_accepts(each, call) for each in _tools_for(call, tools)):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, suppress
 from typing import Any, Final, cast
 
@@ -14,12 +14,12 @@ from openai.types.responses import (
     ResponseCompletedEvent,
     ResponseOutputMessage,
     ResponseOutputText,
+    ResponseTextDeltaEvent,
 )
 from pydantic_core import to_jsonable_python
 
 from mq9 import Capability
 from mq9.adapters import public_address
-from mq9.errors import error
 from mq9.integrations.durable.agent_run import (
     AgentRun,
     ModelName,
@@ -28,6 +28,7 @@ from mq9.integrations.durable.agent_run import (
     tool_name_for,
 )
 from mq9.integrations.durable.failures import Truncated
+from mq9.integrations.durable.streamed_run import OnEvent
 from mq9.integrations.openai_agents.asking_calls import check_asking_calls, with_asking_calls
 from mq9.integrations.openai_agents.history import calls_in
 from mq9.integrations.openai_agents.progress import current_progress
@@ -36,8 +37,6 @@ from mq9.integrations.openai_agents.streams import can_stream, events_of
 _TEXT: Final = "response.output_text.delta"
 _DELTAS: Final = (_TEXT, "response.reasoning_summary_text.delta", "response.reasoning_text.delta")
 _ENDS: Final = ("response.completed", "response.incomplete", "response.failed")
-
-OnEvent = Callable[[Any], None]
 
 
 def step_model(model: Model, run: AgentRun, name: str | None = None) -> Model:
@@ -85,16 +84,20 @@ class _StepModel:
         return response
 
     async def stream_response(self, *args: Any, **keywords: Any) -> AsyncIterator[Any]:
-        """Stream a response for a nested `run_streamed`. A replay yields only the last event."""
+        """Stream a response for `run_streamed`. A stored one has each text in a single event."""
         events: asyncio.Queue[Any] = asyncio.Queue()
         call = asyncio.create_task(self._stored(events.put_nowait, args, keywords))
         call.add_done_callback(lambda _: events.put_nowait(None))
+        has_streamed = False
         try:
             while (event := await events.get()) is not None:
+                has_streamed = True
                 yield event
         finally:
             call.cancel()
         stored = call.result()
+        for event in () if has_streamed else _text_events(stored["output"]):
+            yield event
         usage = to_jsonable_python(deserialize_usage(stored["usage"]))
         response = Response.construct(id=stored["id"], output=stored["output"], usage=usage)
         yield ResponseCompletedEvent(
@@ -172,6 +175,20 @@ class _StepModel:
         # not all servers repeat items
         reply = _reply_with(response.output or items, response.usage, response.id, response.model)
         return reply._replace(value=reply.value | {"is_held": True}) if deltas else reply
+
+
+def _text_events(items: list[dict[str, Any]]) -> Iterator[ResponseTextDeltaEvent]:
+    for output_index, item in enumerate(items):
+        for content_index, part in enumerate(item["content"] if item["type"] == "message" else ()):
+            yield ResponseTextDeltaEvent(
+                type=_TEXT,
+                delta=part.get("text") or "",
+                item_id=item.get("id") or "",
+                output_index=output_index,
+                content_index=content_index,
+                logprobs=[],
+                sequence_number=0,
+            )
 
 
 def _with_calls(stored: dict[str, Any]) -> list[Any]:
@@ -256,10 +273,13 @@ class _AgentModel(Model):
         )
         return ModelResponse(output=[message], usage=Usage(), response_id=None)
 
-    def stream_response(self, *_: Any, **__: Any) -> AsyncIterator[Any]:
-        raise error(
-            "INVALID_REQUEST",
-            reason="a hand-off to an agent of mq9 needs `agent_worker` or `run_agent`",
+    async def stream_response(self, *args: Any, **keywords: Any) -> AsyncIterator[Any]:
+        items = to_jsonable_python((await self.get_response(*args, **keywords)).output)
+        for event in _text_events(items):
+            yield event
+        response = Response.construct(id=None, output=items, usage=None)
+        yield ResponseCompletedEvent(
+            type="response.completed", response=response, sequence_number=0
         )
 
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from agents import (
     Agent,
@@ -31,18 +31,20 @@ from agents.tool_context import ToolContext
 from pydantic_core import to_jsonable_python
 
 from mq9 import TaskFailed
-from mq9.adapters import running_loop
+from mq9.adapters import notify_of_unrecorded, running_loop
 from mq9.errors import error
 from mq9.integrations.agent_output import AgentOutput
 from mq9.integrations.durable.agent_run import (
     REFUSAL,
     Framework,
     ToolCall,
+    current_run,
     open_run,
     prompt_of,
     split_options,
 )
 from mq9.integrations.durable.context_log import WorkerContext
+from mq9.integrations.durable.streamed_run import OnEvent, StreamedRun
 from mq9.integrations.openai_agents.copies import Copies
 from mq9.integrations.openai_agents.history import (
     active_agent,
@@ -61,7 +63,10 @@ _FRAMEWORK: Final = Framework(
     stop=AgentsException,
 )
 _SESSION: Final = "a session of the SDK would get each message again in each run: submit with `session` and `context`"
+_UNRECORDED: Final = "a run of the OpenAI Agents SDK", "use `run_agent` or `run_agent_streamed`"
 _copies: Final[ContextVar[Copies | None]] = ContextVar("copies", default=None)
+
+_Start = Callable[..., Awaitable[RunResult]]  # It has the parameters of `Runner.run`.
 
 
 def agent_worker(agent: Agent[Any], **options: Any) -> Callable[[Any], Awaitable[Any]]:
@@ -78,7 +83,9 @@ def agent_worker(agent: Agent[Any], **options: Any) -> Callable[[Any], Awaitable
         )
     if reason := _obstacle(agent, split_options(options)[1]):
         raise error("INVALID_REQUEST", reason=reason)
-    given = WorkerContext(options.get("context"), "context")
+    given = WorkerContext(
+        options.get("context"), "context", is_kept=options.get("keep_context", False)
+    )
 
     async def work(payload: Any) -> Any:
         with given.copied() as context:
@@ -98,20 +105,47 @@ async def run_agent(
     With `keep_agent`, a turn of a conversation begins with the agent to which the previous one has
     handed off.
     """
+    return await _run_agent(agent, prompt, options, Runner.run, keep_agent=keep_agent)
+
+
+def run_agent_streamed(
+    agent: Agent[Any], prompt: Any, *, keep_agent: bool = True, **options: Any
+) -> StreamedRun[RunResult]:
+    """Like `run_agent`, for `Runner.run_streamed`. The run begins with `stream_events()`."""
+
+    async def read_events(on_event: OnEvent, *args: Any, **keywords: Any) -> RunResult:
+        result = Runner.run_streamed(*args, **keywords)
+        try:
+            async for event in result.stream_events():
+                on_event(event)
+        except BaseException:  # Also a cancellation; it is raised again.
+            result.cancel()
+            raise
+        return cast(RunResult, result)  # The adapter uses only what both classes have.
+
+    return StreamedRun(
+        lambda on_event: _run_agent(
+            agent, prompt, options, partial(read_events, on_event), keep_agent=keep_agent
+        )
+    )
+
+
+async def _run_agent(
+    agent: Agent[Any], prompt: Any, options: dict[str, Any], start: _Start, *, keep_agent: bool
+) -> RunResult:
     own, others = split_options(options)
     if reason := _obstacle(agent, others):
         raise TaskFailed(reason)
-    if not isinstance(get_default_agent_runner(), _NestedRunner):
-        set_default_agent_runner(_NestedRunner(get_default_agent_runner()))
+    _watch_runner()  # The program can have set its own since the import.
     async with open_run(_FRAMEWORK, agent.name, prompt, own) as run:
-        conversation, context = run.conversation, others.get("context")
+        conversation = run.conversation
         if conversation.items and (
             others.get("conversation_id") or others.get("previous_response_id")
         ):
             raise TaskFailed(
                 "with conversation_id or previous_response_id, OpenAI has the history: pass conversation=False"
             )
-        run.track(context.context if isinstance(context, RunContextWrapper) else context)
+        run.track(_context_in(others))
         preface, new = _as_items(conversation.preface), _as_items(conversation.quotation)
         new += ItemHelpers.input_to_new_input_list(prompt)
         if conversation.is_open:
@@ -124,7 +158,7 @@ async def run_agent(
             with _running(
                 copies, first, others, _output_inside(AgentOutput(run.task)), is_nested=False
             ):
-                result = await _run_with_approvals(copies, first, prompt, others)
+                result = await _run_with_approvals(copies, partial(start, first, **others), prompt)
         except InputGuardrailTripwireTriggered:
             if conversation.is_open:
                 await conversation.revise(partial(without_prompt, to_jsonable_python(new)))
@@ -144,6 +178,11 @@ def _obstacle(agent: Agent[Any], options: dict[str, Any]) -> str:
     if any(isinstance(tool, ComputerTool) for each in reachable(agent) for tool in each.tools):
         return "a ComputerTool cannot be durable, because the next worker has another screen"
     return _SESSION if options.get("session") is not None else ""
+
+
+def _context_in(options: dict[str, Any]) -> Any:
+    context = options.get("context")
+    return context.context if isinstance(context, RunContextWrapper) else context
 
 
 def _as_items(text: str) -> list[Any]:
@@ -183,10 +222,8 @@ def _running(
         current_progress.reset(tokens[1])
 
 
-async def _run_with_approvals(
-    copies: Copies, agent: Agent[Any], prompt: Any, options: dict[str, Any]
-) -> RunResult:
-    while (result := await _reported(Runner.run(agent, prompt, **options))).interruptions:
+async def _run_with_approvals(copies: Copies, start: _Start, prompt: Any) -> RunResult:
+    while (result := await _reported(start(prompt))).interruptions:
         prompt = result.to_state()
         for item in result.interruptions:
             call = _call_in(item)
@@ -252,7 +289,8 @@ def _details_of(item: ToolApprovalItem) -> str:
 class _NestedRunner(AgentRunner):
     """Gets each call of `Runner`.
 
-    Inside `run_agent`, it runs copies, so their model calls are stored and counted.
+    Below a durable run, it runs copies, so their calls are stored and counted. Elsewhere in a task,
+    it gives a notice.
     """
 
     def __init__(self, inner: AgentRunner) -> None:
@@ -261,7 +299,10 @@ class _NestedRunner(AgentRunner):
     async def run(self, starting_agent: Agent[Any], input: Any, **options: Any) -> RunResult:  # noqa: A002  # as in the SDK
         copies = _copies_for(starting_agent, options)
         if copies is None:
-            return await self._inner.run(starting_agent, input, **options)
+            try:
+                return await self._inner.run(starting_agent, input, **options)
+            finally:
+                _notify_unless_own(starting_agent, options)
         agent, can_store = copies.of(starting_agent), copies.run.steps.can_store
         is_tool = isinstance(options.get("context"), ToolContext)  # of `as_tool`
         with _running(
@@ -271,14 +312,20 @@ class _NestedRunner(AgentRunner):
                 return await _run_subagent(copies, self._inner.run(agent, input, **options))
             prompt = input if isinstance(input, str | list) else ""
             async with copies.run.nested(prompt, agent.name) if can_store else nullcontext():
-                return await self._inner.run(agent, input, **options)
+                with _scope_inside_step(copies, agent, prompt, options):
+                    result = await self._inner.run(agent, input, **options)
+        _notify_of_approvals(copies, result)
+        return result
 
     def run_sync(self, starting_agent: Agent[Any], input: Any, **options: Any) -> RunResult:  # noqa: A002  # as in the SDK
-        copies = _copies.get()
-        if copies is None or running_loop() is not None or copies.run.task.link.has_ended:
-            return self._inner.run_sync(starting_agent, input, **options)
+        run = current_run()
+        if run is None or running_loop() is not None or run.task.link.has_ended:
+            try:
+                return self._inner.run_sync(starting_agent, input, **options)
+            finally:
+                notify_of_unrecorded(*_UNRECORDED)
         return asyncio.run_coroutine_threadsafe(
-            self.run(starting_agent, input, **options), copies.run.steps.loop
+            self.run(starting_agent, input, **options), run.steps.loop
         ).result()
 
     def run_streamed(
@@ -289,25 +336,73 @@ class _NestedRunner(AgentRunner):
     ) -> RunResultStreaming:
         copies = _copies_for(starting_agent, options)
         if copies is None:
-            return self._inner.run_streamed(starting_agent, input, **options)
-        with _running(copies, copies.of(starting_agent), options, None, is_nested=True):
-            return self._inner.run_streamed(copies.of(starting_agent), input, **options)
+            result = self._inner.run_streamed(starting_agent, input, **options)
+            _after(result, partial(_notify_unless_own, starting_agent, options))
+            return result
+        agent, prompt = copies.of(starting_agent), input if isinstance(input, str | list) else ""
+        is_tool = isinstance(options.get("context"), ToolContext)  # of `as_tool`
+        with (
+            _running(copies, agent, options, None, is_nested=True),
+            nullcontext() if is_tool else _scope_inside_step(copies, agent, prompt, options),
+        ):
+            result = self._inner.run_streamed(agent, input, **options)
+        if not is_tool:
+            _after(result, partial(_notify_of_approvals, copies, result))
+        return result
+
+
+def _after(result: RunResultStreaming, function: Callable[[], None]) -> None:
+    if result.run_loop_task is not None:
+        result.run_loop_task.add_done_callback(lambda _: function())
+
+
+def _scope_inside_step(
+    copies: Copies, agent: Agent[Any], prompt: Any, options: dict[str, Any]
+) -> AbstractContextManager[None]:
+    if not copies.run.is_inside_step:
+        return nullcontext()
+    return copies.run.inside_step(prompt, agent.name, _context_in(options))
+
+
+def _notify_of_approvals(copies: Copies, result: RunResult | RunResultStreaming) -> None:
+    """The SDK ends a nested run without an error, and its caller may not look for approvals."""
+    for item in result.interruptions:
+        copies.run.on_not_asked(item.name or "")
+
+
+def _is_own(agent: Agent[Any], options: dict[str, Any]) -> bool:
+    """Whether this module has started the run itself."""
+    copies = _copies.get()
+    is_copy = copies is not None and copies.original(agent) is not agent
+    return copies is not None and is_copy and copies.has_config(options.get("run_config"))
+
+
+def _notify_unless_own(agent: Agent[Any], options: dict[str, Any]) -> None:
+    if not _is_own(agent, options):
+        notify_of_unrecorded(*_UNRECORDED)
 
 
 def _copies_for(agent: Agent[Any], options: dict[str, Any]) -> Copies | None:
     """Return the `Copies` with which a nested run is made durable. Raises TaskFailed.
 
-    Returns None outside a task, and for the runs that this module starts itself.
+    Returns None outside a durable run, and for the runs that this module starts itself.
     """
-    copies = _copies.get()
-    if (
-        copies is None
-        or running_loop() is not copies.run.steps.loop
-        or copies.run.task.link.has_ended
-    ):
+    run, copies = current_run(), _copies.get()
+    if run is None or running_loop() is not run.steps.loop or run.task.link.has_ended:
         return None
-    if copies.original(agent) is not agent and copies.has_config(options.get("run_config")):
+    if _is_own(agent, options):
         return None
-    if options.get("session") is not None and copies.run.steps.can_store:
+    has_session = options.get("session") is not None
+    if copies is None:  # The durable run is one of another framework.
+        return None if has_session else Copies(run, agent)
+    if has_session and copies.run.steps.can_store:
         raise TaskFailed(_SESSION)
     return copies
+
+
+def _watch_runner() -> None:
+    if not isinstance(get_default_agent_runner(), _NestedRunner):
+        set_default_agent_runner(_NestedRunner(get_default_agent_runner()))
+
+
+_watch_runner()

@@ -13,7 +13,7 @@ from typing import Any
 from agents import Model, OpenAIResponsesModel
 from openai import APIStatusError
 
-from mq9.integrations.durable.failures import Truncated
+from mq9.integrations.durable.failures import Truncated, refuses_stream_options
 
 
 def can_stream(model: Model) -> bool:
@@ -44,8 +44,7 @@ async def events_of(model: Model, *args: Any, **keywords: Any) -> AsyncGenerator
             ):
                 yield event
         except APIStatusError as failure:
-            # otherwise this server does not know the field
-            if "stream_options" not in str(failure):
+            if not refuses_stream_options(failure):
                 raise
         else:
             return

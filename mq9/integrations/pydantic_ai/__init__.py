@@ -21,6 +21,7 @@ with importing("pydantic-ai-slim"):
         agent_tool,
         agent_worker,
         run_agent,
+        run_agent_streamed,
     )
 
 __all__ = [
@@ -30,4 +31,5 @@ __all__ = [
     "agent_worker",
     "current_approval",
     "run_agent",
+    "run_agent_streamed",
 ]

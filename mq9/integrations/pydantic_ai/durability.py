@@ -47,7 +47,14 @@ from pydantic_core import PydanticSerializationError
 
 from mq9 import TaskFailed
 from mq9.integrations.agent_output import AgentOutput
-from mq9.integrations.durable.agent_run import REFUSAL, AgentRun, Refused, ToolCall, current_run
+from mq9.integrations.durable.agent_run import (
+    REFUSAL,
+    AgentRun,
+    Refused,
+    ToolCall,
+    current_run,
+    tool_step,
+)
 from mq9.integrations.durable.context_log import ContextLog
 from mq9.integrations.durable.typed_values import class_in, restored
 from mq9.integrations.pydantic_ai.controls import Controls, apply_controls
@@ -55,10 +62,22 @@ from mq9.integrations.pydantic_ai.models import StepModel, with_steps
 
 SUBTASK: Final = "mq9_subtask"  # in the metadata of a tool
 APPROVED: Final = "approved"  # the variant of the step of a tool after its approval
+_UNSTORED: Final = (
+    "the result of {name} cannot be stored, so it runs again with the tool that runs its agent: "
+    "return JSON, a pydantic model or a file"
+)
 _BASE64: Final = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
 
 Outcome = dict[str, Any]
 Body = Callable[[RunContext[Any]], Awaitable[Any]]
+
+
+class Unstorable(Exception):
+    """A tool of an agent inside a step has a result without JSON. Only the outer step needs one."""
+
+    def __init__(self, recorded: Any) -> None:
+        super().__init__()
+        self.recorded = recorded
 
 
 @dataclass
@@ -206,8 +225,13 @@ class Durability(BaseDurabilityCapability[Any]):
 
         A replay also restores what it has queued, emitted, used and written.
         """
+        function = partial(self._outcome_of, ctx, body, is_inside_step=_run().is_inside_step)
         with unit_bodies_run_here() as run_here:
-            outcome = await _keeping_state(ctx, owner, partial(self._outcome_of, ctx, body), step)
+            try:
+                outcome = await _keeping_state(ctx, owner, function, step)
+            except Unstorable as unstored:
+                _run().steps.notify(tool_step(ctx.tool_name or ""), "unstored", _UNSTORED)
+                return await self._recorded_tool_result(unstored.recorded, ctx, run_here=run_here)
         apply_controls(ctx, outcome)
         if "usage" in outcome:
             ctx.usage.incr(JSON_CODEC.load(RunUsage, outcome["usage"]))
@@ -215,13 +239,16 @@ class Durability(BaseDurabilityCapability[Any]):
             return _result_of_release_6(outcome)
         return await self._recorded_tool_result(recorded_in(outcome), ctx, run_here=run_here)
 
-    async def _outcome_of(self, ctx: RunContext[Any], body: Body) -> Outcome:
+    async def _outcome_of(
+        self, ctx: RunContext[Any], body: Body, *, is_inside_step: bool
+    ) -> Outcome:
         before = copy.deepcopy(ctx.usage)
         with durable_unit_scope(), self._tool_run_context_scope(ctx) as own:
             # parallel tools must not count each other's subagents
             own.usage = copy.deepcopy(before)
             controls = Controls(ctx, own)
-            outcome = outcome_of(await record_tool_call_result(body(own))) | controls.recorded
+            recorded = await record_tool_call_result(body(own))
+            outcome = outcome_of(recorded, is_inside_step=is_inside_step) | controls.recorded
         return (
             outcome
             if own.usage == before
@@ -238,16 +265,19 @@ def _results(_version: int) -> TypeAdapter[Any]:
     return TypeAdapter(list[CallToolResult], config=_BASE64)
 
 
-def outcome_of(recorded: Any) -> Outcome:
+def outcome_of(recorded: Any, *, is_inside_step: bool) -> Outcome:
     """A `CallToolResult` as JSON.
 
-    Raises TaskFailed, because another attempt would only repeat the tool.
+    Raises TaskFailed, because another attempt would only repeat the tool. For an agent inside a
+    step, this raises Unstorable.
     """
     try:
         outcome = dict(
             json.loads(_results(event_registry_version()).dump_json([recorded], by_alias=True))[0]
         )
     except PydanticSerializationError as failure:
+        if is_inside_step:
+            raise Unstorable(recorded) from None
         raise TaskFailed(f"the result of a tool cannot be stored: {failure}") from None
     # Hooks get the object. The framework restores its own classes.
     name = (
@@ -354,7 +384,10 @@ class StepToolset(WrapperToolset[Any]):
 
         async def step(function: Any) -> Any:
             current.outcome = await run.call_tool(
-                current.call, function, variant=APPROVED if ctx.tool_call_approved else ""
+                current.call,
+                function,
+                variant=APPROVED if ctx.tool_call_approved else "",
+                passing=(Unstorable,),
             )
             return current.outcome
 

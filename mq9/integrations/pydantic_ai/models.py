@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import copy
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
 from pydantic_ai.capabilities import AbstractCapability
-from pydantic_ai.exceptions import ModelConnectionError
+from pydantic_ai.exceptions import ModelConnectionError, ModelHTTPError
 from pydantic_ai.messages import (
     ModelMessage,
     ModelResponse,
@@ -38,8 +38,8 @@ from pydantic_ai.settings import ModelSettings
 from pydantic_ai.tools import RunContext
 
 from mq9.integrations.agent_output import AgentOutput
-from mq9.integrations.durable.agent_run import AgentRun, ModelName, ModelReply, ToolCall
-from mq9.integrations.durable.failures import Truncated
+from mq9.integrations.durable.agent_run import AgentRun, ModelName, ModelReply, Prompt, ToolCall
+from mq9.integrations.durable.failures import Truncated, refuses_stream_options
 from mq9.integrations.pydantic_ai.history import json_of, messages_in
 
 # a hook can replace a failed request
@@ -64,7 +64,7 @@ def with_steps(model: Model, run: AgentRun, output: AgentOutput | None) -> Model
 
 @dataclass
 class CountedModels(AbstractCapability[Any]):
-    """Counts the model calls of an agent inside a step, which needs no records of its own."""
+    """Counts the model calls of an agent inside a step of the program, where nothing has a row."""
 
     run: AgentRun
 
@@ -156,17 +156,21 @@ class StepModel(WrapperModel):
         return response
 
     async def _read_stream(self, *request: Any) -> ModelResponse:
-        with suppress(NotImplementedError):  # the model has no streams
+        try:
             return await self._streamed_response(*request)
+        except NotImplementedError:
+            pass  # The model has no streams.
+        except ModelHTTPError as failure:
+            if not refuses_stream_options(failure):
+                raise
         return await self.wrapped.request(*request)
 
 
-def _prompt_of(model_name: str, messages: list[ModelMessage]) -> str:
-    """Return the text that distinguishes a model call from parallel calls of the same hook."""
+def _prompt_of(model_name: str, messages: list[ModelMessage]) -> Prompt:
+    """Return what distinguishes a model call from parallel calls of the same hook."""
     contents = [getattr(part, "content", None) for message in messages for part in message.parts]
-    return repr(
-        [model_name, *(getattr(each, "instructions", None) for each in messages[-1:]), *contents]
-    )
+    instructions = [getattr(each, "instructions", None) for each in messages[-1:]]
+    return Prompt(repr([model_name, *instructions, *contents]), f"{model_name} {len(messages)}")
 
 
 def _is_truncated(stream: StreamedResponse, response: ModelResponse) -> bool:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext
 from dataclasses import replace
-from functools import cache, wraps
+from functools import wraps
 from typing import Any, Final
 
-from pydantic_ai import direct, exceptions
+from pydantic_ai import AgentRunResultEvent, direct, exceptions
 from pydantic_ai.agent import AbstractAgent, Agent, AgentRunResult
 from pydantic_ai.capabilities import AbstractCapability, ReinjectSystemPrompt
 from pydantic_ai.messages import ModelMessage, ModelRequest, SystemPromptPart, UserPromptPart
@@ -17,7 +17,7 @@ from pydantic_ai.tools import Tool
 from pydantic_core import to_jsonable_python
 
 from mq9 import TaskFailed
-from mq9.adapters import running_loop
+from mq9.adapters import notify_of_unrecorded, running_loop
 from mq9.errors import error
 from mq9.integrations.agent_output import AgentOutput, Hold
 from mq9.integrations.durable.agent_run import (
@@ -32,6 +32,7 @@ from mq9.integrations.durable.agent_run import (
 )
 from mq9.integrations.durable.context_log import WorkerContext
 from mq9.integrations.durable.conversation import Conversation
+from mq9.integrations.durable.streamed_run import OnEvent, StreamedRun
 from mq9.integrations.pydantic_ai.durability import SUBTASK, Durability, agent_output
 from mq9.integrations.pydantic_ai.history import history_in, item_of, items_of, upgrade
 from mq9.integrations.pydantic_ai.models import CountedModels, with_steps
@@ -71,7 +72,7 @@ def agent_worker(agent: AbstractAgent[Any, Any], **options: Any) -> Callable[[An
             reason=f"this `agent_worker` needs an Agent of Pydantic AI, and not {type(agent)}",
         )
     split_options(options)
-    given = WorkerContext(options.get("deps"), "deps")
+    given = WorkerContext(options.get("deps"), "deps", is_kept=options.get("keep_context", False))
 
     async def work(payload: Any) -> Any:
         with given.copied() as deps:
@@ -95,7 +96,6 @@ async def run_agent(
             own["conversation"],
             own["conversation"] is None,
         )
-    _include_nested_calls()
     others.setdefault("infer_name", False)  # each agent would get the name of the variable below
     async with open_run(
         _FRAMEWORK, agent.name or "", prompt, own, description=_description_of(agent)
@@ -104,6 +104,7 @@ async def run_agent(
             prompt = await _begin_turn(run.conversation, prompt, others)
         output = (agent_output.get() or AgentOutput(run.task)).within(agent.name or "agent")
         holds_text = own.get("hold_text", _can_refuse_text(agent, others))
+        run.track(others.get("deps"))
         with (
             Hold("text", "reasoning") if holds_text else nullcontext(),
             _durable(agent, run, output, others),
@@ -115,6 +116,26 @@ async def run_agent(
         state = None if _has_system_prompt(messages) else _NO_SYSTEM_PROMPT
         await run.end(lambda: items_of(_without(messages, run.conversation.preface)), state)
     return result
+
+
+def run_agent_streamed(
+    agent: AbstractAgent[Any, Any], prompt: Any, **options: Any
+) -> StreamedRun[AgentRunResult[Any]]:
+    """Like `run_agent`, with the events of `agent.run_stream_events` in `stream_events()`.
+
+    The events of a response come when it is stored. Pages get its tokens at once.
+    """
+
+    async def run(on_event: OnEvent) -> AgentRunResult[Any]:
+        async def forward(_: Any, events: AsyncIterator[Any]) -> None:
+            async for event in events:
+                on_event(event)
+
+        result = await run_agent(agent, prompt, event_stream_handler=forward, **options)
+        on_event(AgentRunResultEvent(result))
+        return result
+
+    return StreamedRun(run)
 
 
 def agent_tool(
@@ -169,7 +190,6 @@ def _durable(
     options: dict[str, Any],
 ) -> Iterator[None]:
     """Add the adapter's capabilities to `options`, and set the live output during the block."""
-    run.track(options.get("deps"))
     added = options.get("capabilities") or ()
     engines = [] if Durability.from_agent(agent) else [Durability(*added)]
     options["capabilities"] = [Supervisor(run, output), *added, *engines]
@@ -264,21 +284,22 @@ def _without(messages: list[Any], preface: str) -> list[ModelMessage]:
 # --- Models that hooks and tools call themselves --------------------------------------------------
 
 
-@cache
 def _include_nested_calls() -> None:
     """Patch Pydantic AI so that nested agents and direct requests are part of the enclosing run.
 
-    Pydantic AI passes no capability on to them. Outside a run, these wrappers do nothing.
+    Pydantic AI passes no capability on to them. Outside a task, these wrappers do nothing.
     """
     iterate, prepare_model = Agent.iter, vars(direct)["_prepare_model"]
 
     @wraps(iterate)
     def iterate_nested(agent: Any, user_prompt: Any = None, **options: Any) -> Any:
         run = _enclosing_run()
-        if run is None or any(
-            isinstance(each, Supervisor) for each in options.get("capabilities") or ()
-        ):
+        if any(isinstance(each, Supervisor) for each in options.get("capabilities") or ()):
             return iterate(agent, user_prompt, **options)
+        if run is None:
+            return _unrecorded(iterate(agent, user_prompt, **options))
+        if run.is_inside_step:
+            return _run_inside_step(run, iterate, agent, user_prompt, options)
         if run.steps.can_store:
             return _run_of_hook(iterate, agent, user_prompt, options)
         options["capabilities"] = [*(options.get("capabilities") or ()), CountedModels(run)]
@@ -308,6 +329,31 @@ async def _run_of_hook(
         {"name": "nested agent"},
         description=_description_of(agent),
     ) as run:
+        run.track(options.get("deps"))
         with _durable(agent, run, None, options):
             async with iterate(agent, prompt, **options) as nodes:
                 yield nodes
+
+
+@asynccontextmanager
+async def _run_inside_step(
+    run: AgentRun, iterate: Callable[..., Any], agent: Any, prompt: Any, options: dict[str, Any]
+) -> AsyncIterator[Any]:
+    with (
+        run.inside_step(prompt, agent.name or _description_of(agent), options.get("deps")),
+        _durable(agent, run, None, options),
+    ):
+        async with iterate(agent, prompt, **options) as nodes:
+            yield nodes
+
+
+@asynccontextmanager
+async def _unrecorded(running: Any) -> AsyncIterator[Any]:
+    try:
+        async with running as nodes:
+            yield nodes
+    finally:
+        notify_of_unrecorded("a run of Pydantic AI", "use `run_agent` or `run_agent_streamed`")
+
+
+_include_nested_calls()

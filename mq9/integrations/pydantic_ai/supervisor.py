@@ -34,7 +34,7 @@ from pydantic_ai.messages import (
     ToolReturnPart,
 )
 from pydantic_ai.tools import DeferredToolRequests, DeferredToolResults, RunContext, ToolDenied
-from pydantic_ai.toolsets import AbstractToolset
+from pydantic_ai.toolsets import AbstractToolset, FunctionToolset
 from pydantic_core import to_jsonable_python
 
 from mq9 import TaskFailed
@@ -44,6 +44,7 @@ from mq9.integrations.durable.agent_run import REFUSAL, AgentRun, ToolCall
 from mq9.integrations.pydantic_ai.durability import (
     APPROVED,
     Execution,
+    Unstorable,
     execution,
     outcome_of,
     recorded_in,
@@ -60,6 +61,7 @@ _TOOL_HOOKS: Final = (
     "wrap_tool_execute",
     "on_tool_execute_error",
 )
+_VALIDATION_HOOKS: Final = ("before_tool_validate", "after_tool_validate", "wrap_tool_validate")
 # their capabilities judge nothing, unless they call the program
 _OWN_MODULES: Final = ("mq9.", "pydantic_ai.")
 
@@ -122,7 +124,16 @@ class Supervisor(AbstractCapability[Any]):
 
     # --- Pages and the conversation ---------------------------------------------------------------
 
+    async def _check_finished(self, call: ToolCall) -> None:
+        for variant in ("", APPROVED):
+            await self.run.check_finished(call, variant=variant)
+
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
+        if isinstance(node, CallToolsNode) and ctx.tool_manager is not None:
+            offered = ctx.tool_manager.tools or {}
+            for part in node.model_response.tool_calls:
+                if not (part.tool_name in offered or _declares(ctx, part.tool_name)):
+                    await self._check_finished(tool_call(part))
         if (
             isinstance(node, CallToolsNode)
             and self.output is not None
@@ -160,6 +171,9 @@ class Supervisor(AbstractCapability[Any]):
             # After the end of the agent, an unused question can be one of the task's function.
             await self.run.check_dropped(call, may_have_asked=continues)
             if continues and self._has_result(call):
+                is_offered = ctx.tool_manager and call.name in (ctx.tool_manager.tools or {})
+                if is_offered and not has_hooks(ctx.root_capability, *_VALIDATION_HOOKS):
+                    await self._check_finished(call)  # Its parameters have changed.
                 raise TaskFailed(
                     f"the tool {call.name} has run in this task, but the replay does not offer it or rejects its arguments: "
                     "let `prepare`, filters and validation hooks depend only on `deps` and the messages"
@@ -174,7 +188,8 @@ class Supervisor(AbstractCapability[Any]):
             return await handler()
         except Exception as failure:
             # a guardrail can raise anything; the next turn must not pass its prompt to the model
-            if not (self._has_calls or self.run.failures.is_of_call(failure)):
+            is_of_guardrail = not (self._has_calls or self.run.failures.is_of_call(failure))
+            if is_of_guardrail and self.output is not None:
                 await self.run.conversation.withdraw_refused()
             raise
 
@@ -281,7 +296,10 @@ class Supervisor(AbstractCapability[Any]):
                 await wrap_tool_call_result(_call_without_hooks(ctx, current, args)),
                 True,
             )
-        outcome = outcome_of(recorded)
+        try:
+            outcome = outcome_of(recorded, is_inside_step=run.is_inside_step)
+        except Unstorable:  # The tool runs again, and so its verdict is new too.
+            return unwrap_tool_call_result(recorded)
         is_unchanged = outcome.items() <= (current.outcome or {}).items()
         is_blocked = current.is_step and current.outcome is None
         verdict = await self._stored(
@@ -333,7 +351,12 @@ class Supervisor(AbstractCapability[Any]):
     async def handle_deferred_tool_calls(
         self, ctx: RunContext[Any], *, requests: DeferredToolRequests
     ) -> DeferredToolResults | None:
-        if self._is_consulting or self.output is None:
+        if self._is_consulting:
+            return None
+        if self.output is None:
+            if not has_hooks(ctx.root_capability, "handle_deferred_tool_calls"):
+                for part in requests.approvals:
+                    self.run.on_not_asked(part.tool_name)
             return None
         # A long run that holds nothing waits in memory, and needs no replay.
         packages = () if _holds_resources(ctx) else ("pydantic_ai", "pydantic_graph", "anyio")
@@ -384,11 +407,23 @@ class Supervisor(AbstractCapability[Any]):
         return results if stored == verdict else JSON_CODEC.load(DeferredToolResults, stored)
 
 
-def _holds_resources(ctx: RunContext[Any]) -> bool:
-    """Return whether the run has a connection, a sandbox, a concurrency limit or a deadline."""
+def _toolsets_of(ctx: RunContext[Any]) -> list[AbstractToolset[Any]]:
     leaves: list[AbstractToolset[Any]] = []
     if ctx.tool_manager is not None:
         ctx.tool_manager.toolset.apply(leaves.append)
+    return leaves
+
+
+def _declares(ctx: RunContext[Any], tool: str) -> bool:
+    """Whether the code has this tool, even if `prepare` or a filter hides it."""
+    return any(
+        isinstance(each, FunctionToolset) and tool in each.tools for each in _toolsets_of(ctx)
+    )
+
+
+def _holds_resources(ctx: RunContext[Any]) -> bool:
+    """Return whether the run has a connection, a sandbox, a concurrency limit or a deadline."""
+    leaves = _toolsets_of(ctx)
     has_connection = any(type(each).__aenter__ is not AbstractToolset.__aenter__ for each in leaves)
     is_limited = (
         ctx.deadline is not None or getattr(ctx.agent, "_concurrency_limiter", None) is not None

@@ -1,0 +1,341 @@
+"""Stores the tool calls that no `ToolNode` of the graph makes, such as `tool.invoke` in a node.
+
+Such a tool runs outside a step, in its caller's thread, so it may wait and make steps. Its result
+is stored when it returns. The key is the node, the name, the arguments, and the count among equal
+calls. It lacks the model's id of the call, because a node that has failed gets new responses.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import hashlib
+import json
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import cache, partial, wraps
+from itertools import count
+from typing import Any, Final
+
+from langchain_core.runnables import RunnableConfig, ensure_config
+from langchain_core.tools import BaseTool
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
+from pydantic_core import to_jsonable_python
+
+from mq9.adapters import StepKey, observed_call, running_loop
+from mq9.integrations.durable.agent_run import AgentRun, setting, tool_step
+from mq9.integrations.durable.inner_calls import outer_step
+from mq9.integrations.langgraph.checkpoints import decode, encode
+from mq9.integrations.langgraph.effects import NODE, Effects, tool_messages_in
+from mq9.integrations.langgraph.node_responses import NodeResponses
+from mq9.integrations.langgraph.tools import is_step_of_node, is_subtask
+
+BLOCKS: Final = (
+    "{name} blocks the worker's event loop, so it is stored only when its node awaits or ends, and "
+    "a crash before that repeats it: use `ainvoke` in a node with `async`"
+)
+_WAITS: Final = (
+    "{name} waits, makes steps or runs a graph, so a replay runs it again, with the stored calls "
+    "inside it: put its other effects into steps, and name it in `tools_with_steps`"
+)
+_UNSTORED: Final = (
+    "the result of {name} cannot be stored, so a replay runs it again: return plain data"
+)
+_DIFFERS: Final = (
+    "{name} differs from the finished call of an earlier run, so it runs too. If an argument has "
+    "the time or a random id, take it from `task.now()` or `task.uuid()`"
+)
+# The event loop can be waiting for the calling thread, as after `batch` in a node with `async`.
+_BLOCKED_S: Final = 2.0
+_SCRATCHPAD: Final = "__pregel_scratchpad"  # in the configuration of a node
+_COUNTERS: Final = ("interrupt_counter", "subgraph_counter", "call_counter")
+_serde: Final = JsonPlusSerializer()
+
+current_tools: Final[ContextVar[DirectTools | None]] = ContextVar("direct_tools", default=None)
+# The node of the running tool, and the place of the calls inside it.
+_inside: Final[ContextVar[tuple[str, str]]] = ContextVar("inside_tool", default=("", ""))
+
+
+def place_in(node: str) -> str:
+    """Return the node, or the tool call in it, to which a call of a model or a tool belongs."""
+    tool_node, place = _inside.get()
+    return place if place and tool_node == node else node
+
+
+@dataclasses.dataclass
+class _Entry:
+    """The calls that a node or a tool has made since it began."""
+
+    call_count: int = 0
+    # By name and arguments: the numbers of the calls that have not failed.
+    numbers: defaultdict[str, set[int]] = dataclasses.field(
+        default_factory=lambda: defaultdict(set)
+    )
+
+
+class DirectTools:
+    """The tool calls of all nodes in one run of a graph. Any thread can use it."""
+
+    def __init__(self, run: AgentRun, effects: Effects, responses: NodeResponses) -> None:
+        self.run, self.effects, self.responses = run, effects, responses
+        self.lock = threading.Lock()
+        self.entries: defaultdict[str, _Entry] = defaultdict(_Entry)  # by place
+        # By node and key: the results of this run, which can enter a node several times.
+        self.results: defaultdict[str, dict[str, Any]] = defaultdict(dict)
+        self._running: set[str] = set()  # The places of nodes and tools.
+
+    def on_running(self, place: str) -> None:
+        with self.lock:
+            self._running.add(place)
+            self._set_hurry()
+
+    def on_left(self, place: str, *, has_finished: bool = False) -> None:
+        with self.lock:
+            self._running.discard(place)
+            self._set_hurry()
+            self.entries.pop(place, None)
+            if has_finished:
+                self.results.pop(place, None)
+
+    def _set_hurry(self) -> None:
+        """A graph always looks busy. The question of its only running node need not wait."""
+        innermost = max(self._running, key=len, default=None)
+        is_alone = innermost is not None and all(
+            f"{innermost}|".startswith(f"{each}|") for each in self._running
+        )
+        self.run.steps.hurry_questions(is_hurried=is_alone)
+
+
+class _Call:
+    """One call of a tool. `options` are the keywords of `BaseTool.run`."""
+
+    def __init__(
+        self, tools: DirectTools, tool: BaseTool, node: str, given: Any, options: dict[str, Any]
+    ) -> None:
+        self._tools, self._steps, self._node = tools, tools.run.steps, node
+        self._name, self._id = tool.name, options.get("tool_call_id")
+        place, arguments = place_in(node), _arguments_in(tool, given)
+        with tools.lock:
+            entry = tools.entries[place]
+            self._numbers = entry.numbers[f"{tool.name} {arguments}"]
+            self._number = next(each for each in count() if each not in self._numbers)
+            self._numbers.add(self._number)
+            position = f"tools of {place} {entry.call_count}"
+            entry.call_count += 1
+        text = f"{place}\n{tool.name}\n{arguments}\n{self._number}"
+        key = hashlib.sha256(text.encode(errors="replace")).hexdigest()[:24]
+        self._step = StepKey(tool_step(tool.name), key, position)
+        self._place = f"{place} {key}"
+        self._observed = self._steps.observed(key)
+        self._started_s = time.monotonic()
+        self.options = options | {"config": self._watching(options.get("config"))}
+
+    def _watching(self, config: RunnableConfig | None) -> RunnableConfig | None:
+        """Return a configuration that shows whether the tool has an `interrupt` or a subgraph.
+
+        LangGraph finds their stored values by their count in the node. If a replay skipped this
+        tool, the next one would get its answer or its subgraph.
+        """
+        whole = ensure_config(config)
+        scratchpad = whole["configurable"].get(_SCRATCHPAD)
+        if scratchpad is None:
+            return config
+
+        def watched(counter: Callable[[], int]) -> Callable[[], int]:
+            def next_count() -> int:
+                self._observed.has_own_calls = True
+                return counter()
+
+            return next_count
+
+        counters = {name: watched(getattr(scratchpad, name)) for name in _COUNTERS}
+        own = {_SCRATCHPAD: dataclasses.replace(scratchpad, **counters)}
+        whole["configurable"] = whole["configurable"] | own
+        return whole
+
+    def stored(self) -> dict[str, Any] | None:
+        """Return the stored form of the result, if the call has finished before."""
+        if (stored := self._tools.results[self._node].get(self._step.key)) is not None:
+            return dict(stored)
+        record = self._steps.finished(self._step)
+        return None if record is None else self._steps.loaded_result(record)
+
+    def result_in(self, stored: dict[str, Any]) -> Any:
+        """Return a stored result as the answer to this call."""
+        _on_finished()
+        result = stored["text"] if "text" in stored else decode(_serde, stored["encoded"])
+        for message in tool_messages_in(result):
+            if self._id is not None and message.tool_call_id == stored.get("id"):
+                message.tool_call_id = self._id
+        return result
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Enclose the tool itself."""
+        outer = observed_call.get()
+        if self._steps.finished_at(self._step.position) is not None:
+            self._steps.notify(self._step.name, "differs", _DIFFERS)
+        self._tools.on_running(self._place)
+        try:
+            with (
+                setting(observed_call, self._observed),
+                setting(_inside, (self._node, self._place)),
+            ):
+                yield
+        except BaseException as failure:  # It is raised again.
+            self._numbers.discard(self._number)  # The next equal call takes this place.
+            self._tools.responses.on_raised(self._place, failure)
+            raise
+        finally:
+            self._tools.on_left(self._place)
+            if self._observed.has_own_calls:
+                self._steps.notify(self._step.name, "runs again", _WAITS)
+                if outer is not None:
+                    outer.has_own_calls = True
+
+    def to_store(self, result: Any) -> dict[str, Any] | None:
+        """Return the stored form of a new result, or None if a replay must run the tool again."""
+        _on_finished()
+        stored = None if self._observed.has_own_calls else _stored_form(result)
+        if stored is None:
+            if not self._observed.has_own_calls:
+                self._steps.notify(self._step.name, "unstored", _UNSTORED)
+            self._tools.responses.on_interrupted(self._place)
+            return None
+        if self._id is not None:
+            stored["id"] = self._id
+        self._tools.results[self._node][self._step.key] = stored
+        self._tools.responses.on_finished(self._place)
+        return stored
+
+    async def store(self, stored: dict[str, Any], has_begun: threading.Event | None = None) -> None:
+        if has_begun is not None:
+            has_begun.set()
+        await self._tools.effects.save()
+        await self._steps.add_step(self._step, stored, time.monotonic() - self._started_s)
+
+    def store_from_thread(self, stored: dict[str, Any]) -> None:
+        """Store a result, and wait for its row unless the event loop is blocked."""
+        has_begun = threading.Event()
+        row = self._steps.store_later(self.store(stored, has_begun))
+        if running_loop() is not self._steps.loop and has_begun.wait(_BLOCKED_S):
+            row.result()
+        else:
+            self._steps.notify(self._step.name, "blocks", BLOCKS)
+
+    def run(self, work: Callable[..., Any]) -> Any:
+        """Return the stored result, or that of `work`, which gets the keywords."""
+        if (stored := self.stored()) is not None:
+            return self.result_in(stored)
+        if self._steps.is_checking:
+            ending = asyncio.run_coroutine_threadsafe(self._steps.halt(), self._steps.loop)
+            if running_loop() is self._steps.loop:
+                raise asyncio.CancelledError
+            ending.result()
+        with self.running():
+            result = work(**self.options)
+        if (stored := self.to_store(result)) is not None:
+            self.store_from_thread(stored)
+        return result
+
+    async def run_async(self, work: Callable[..., Awaitable[Any]]) -> Any:
+        """Like `run`."""
+        if (stored := self.stored()) is not None:
+            return self.result_in(stored)
+        if self._steps.is_checking:
+            await asyncio.wrap_future(
+                asyncio.run_coroutine_threadsafe(self._steps.halt(), self._steps.loop)
+            )
+        with self.running():
+            result = await work(**self.options)
+        if (stored := self.to_store(result)) is not None:
+            if running_loop() is self._steps.loop:
+                await asyncio.shield(self.store(stored))  # The tool has acted.
+            else:
+                self.store_from_thread(stored)
+        return result
+
+
+def _on_finished() -> None:
+    if (outer := outer_step.get()) is not None:
+        outer.on_tool_finished()
+
+
+def _arguments_in(tool: BaseTool, given: Any) -> str:
+    """Return the arguments as JSON, without injected objects, which differ in each run."""
+    if isinstance(given, dict):
+        declared = tool.args
+        given = {
+            str(name): value
+            for name, value in given.items()
+            if name in declared or isinstance(value, str | int | float)
+        }
+    return json.dumps(_plain(given), sort_keys=True)
+
+
+def _plain(value: Any) -> Any:
+    """Return JSON data for an argument, without consuming an iterator."""
+    if isinstance(value, dict):
+        return {str(name): _plain(each) for name, each in value.items()}
+    if isinstance(value, list | tuple):
+        return [_plain(each) for each in value]
+    if isinstance(value, set | frozenset):
+        return sorted(map(repr, value))
+    if isinstance(value, Iterator):
+        return type(value).__name__
+    try:
+        return to_jsonable_python(value, fallback=_class_name, bytes_mode="base64")
+    except ValueError:
+        return _class_name(value)
+
+
+def _class_name(value: Any) -> str:
+    return type(value).__name__
+
+
+def _stored_form(result: Any) -> dict[str, Any] | None:
+    """Return a result as its row has it, or None if a replay would get something else."""
+    if type(result) is str:
+        return {"text": result}  # People and the content policy can read it.
+    try:
+        encoded = encode(_serde, result, as_text=True)
+        copy = decode(_serde, encoded)
+        is_same = type(copy) is type(result) or (type(result), type(copy)) == (tuple, list)
+        is_whole = is_same and (copy == result or encode(_serde, copy, as_text=True) == encoded)
+    except Exception:  # noqa: BLE001  # The classes of the program can raise anything.
+        return None
+    return {"encoded": encoded} if is_whole else None
+
+
+def _call_of(tool: BaseTool, given: Any, options: dict[str, Any]) -> _Call | None:
+    """Return the call, or None if this module does not store it."""
+    tools = current_tools.get()
+    if tools is None or is_step_of_node(tool) or is_subtask(tool):
+        return None
+    node, run = ensure_config()["metadata"].get(NODE), tools.run
+    if not node or run.has_steps(tool.name) or run.task.link.has_ended or not run.steps.can_record:
+        return None
+    return _Call(tools, tool, node, given, options)
+
+
+@cache
+def wrap_tools() -> None:
+    """Patch `BaseTool`, once per process. A call outside a durable graph is not affected."""
+    run, arun = BaseTool.run, BaseTool.arun
+
+    def run_once(tool: BaseTool, tool_input: Any, *args: Any, **options: Any) -> Any:
+        if (call := _call_of(tool, tool_input, options)) is None:
+            return run(tool, tool_input, *args, **options)
+        return call.run(partial(run, tool, tool_input, *args))
+
+    async def arun_once(tool: BaseTool, tool_input: Any, *args: Any, **options: Any) -> Any:
+        if (call := _call_of(tool, tool_input, options)) is None:
+            return await arun(tool, tool_input, *args, **options)
+        return await call.run_async(partial(arun, tool, tool_input, *args))
+
+    for original, wrapper in ((run, run_once), (arun, arun_once)):
+        setattr(BaseTool, original.__name__, wraps(original)(wrapper))
