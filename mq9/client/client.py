@@ -395,6 +395,8 @@ class Client(
             return
         for consumer in self._current_consumers():
             consumer.expect_stop(timeout_s)
+        if timeout_s <= 0:
+            self._on_drain_timeout()
         self._closing.begin(timeout_s)
         if runs_caller(self):
             return
@@ -421,9 +423,18 @@ class Client(
             receive_loops.uninstall()  # Only the main thread can do this.
 
     async def _finish_work(self) -> None:
-        await self._end_reading(is_handled=True)
+        try:
+            await self._end_reading(is_handled=True)
+        except asyncio.CancelledError:
+            self._on_drain_timeout()
+            raise
         self.channel.is_closing = True
         await self.channel.connection.wait_idle()
+
+    def _on_drain_timeout(self) -> None:
+        """Keep the last requests from waiting out an outage."""
+        if (reading := self._reading) is not None and reading.process == process_number():
+            asyncio.run_coroutine_threadsafe(reading.abort_in_outage(), reading.loop)
 
     async def _close_now(self) -> None:
         await self._end_reading(is_handled=False)

@@ -12,6 +12,7 @@ only one.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from mq9.client.consumers.leases import LeaseKeeper
@@ -20,6 +21,7 @@ from mq9.client.requests.commands import CommandClient
 from mq9.client.requests.heartbeats import Heartbeats
 from mq9.client.requests.turns import Turns
 from mq9.client.runtime.background import BackgroundThread, call_on, process_number, release
+from mq9.client.transport.retry import GRACE_S, Attempts
 
 if TYPE_CHECKING:
     from mq9.client.consumers.consumer import Consumer
@@ -59,6 +61,16 @@ class Reading:
         call_on(
             self.loop, self.loop.call_later, CLOSE_TIMEOUT_S, self.client.channel.connection.abort
         )
+
+    async def abort_in_outage(self) -> None:
+        """Abort the connection unless the broker answers a ping. Call it on `loop`."""
+        connection = self.client.channel.connection
+        with suppress(TimeoutError):
+            async with Attempts(GRACE_S, connection.congestion).until_deadline():
+                await connection.nats.flush()
+            if connection.is_online:
+                return
+        connection.abort()
 
     def release(self) -> None:
         """Give up this client's use of the background thread."""
