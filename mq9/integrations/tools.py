@@ -228,12 +228,14 @@ class AgentTools:
         tool = next((tool for tool in self.tools if tool.name == name), None)
         if tool is None:
             raise ToolFailed(self.unknown_tool(name))
-        route = arguments.get("route")
-        if isinstance(route, Mapping) and isinstance(route.get("tags"), str):
-            arguments = {**arguments, "route": {**route, "tags": listed_tags(route["tags"])}}
+        arguments = _without_nulls(arguments, tool.arguments)
+        if isinstance(arguments.get("route"), Mapping):
+            route = arguments["route"] = _without_nulls(arguments["route"], Route)
+            if isinstance(route.get("tags"), str):
+                route["tags"] = listed_tags(route["tags"])
         try:
             return tool, msgspec.structs.asdict(
-                msgspec.convert(dict(arguments), tool.arguments, strict=False)
+                msgspec.convert(arguments, tool.arguments, strict=False)
             )
         except msgspec.ValidationError as failure:
             raise ToolFailed(
@@ -553,6 +555,16 @@ class AgentTools:
                 if event.generation >= last:
                     break
         return history
+
+
+def _without_nulls(arguments: Mapping[str, Any], declared: type[msgspec.Struct]) -> dict[str, Any]:
+    """Return the arguments without the optional ones that are null, as models often send them."""
+    optional = {field.name for field in msgspec.structs.fields(declared) if not field.required}
+    return {
+        name: value
+        for name, value in arguments.items()
+        if value is not None or name not in optional
+    }
 
 
 def _is_task(to: str) -> bool:

@@ -51,6 +51,17 @@ async def test_agent_finds_another_and_gets_a_result(start_model: MakeModel) -> 
         assert done == {"task": asked["task"], "state": "completed", "result": "It shines."}
 
 
+async def test_null_is_the_default_of_an_optional_argument(start_model: MakeModel) -> None:
+    async with start_model() as ada, start_model() as bob:
+        route = dict.fromkeys(("tags", "min_confidence", "wait_for_offline", "dry_run"))
+        asked = await ada("ask_agent", to=bob.address, text="Count.", wait_s=0, route=route)
+        await bob("read_inbox", wait_s=30, done=None)
+        await bob("finish", id=1, result="Seven.", question=None, failure=None)
+        assert (await ada("check_task", task=asked["task"], wait_s=None))["result"] == "Seven."
+        assert "got `null`" in await ada.error("send_message", to=bob.address, text=None)
+        assert "unknown field `nede`" in await ada.error("find_agents", nede=None)
+
+
 async def test_question_and_answer(start_model: MakeModel) -> None:
     async with start_model() as ada, start_model() as bob:
         task = (await ada("ask_agent", to=bob.address, text="Fix the bug.", wait_s=0))["task"]
