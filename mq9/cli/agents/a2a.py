@@ -9,6 +9,7 @@ import sys
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
+from urllib.parse import quote
 
 import click
 
@@ -88,9 +89,13 @@ async def a2a(
                 "the broker needs no credentials: use --open to let everybody use the agents"
             )
         make_client = partial(_client_for_caller, session)
-        application = await gateway(client, names, url, partial(Callers, make_client), start_push)
+        output_client = await stack.enter_async_context(session.client())
+        application = await gateway(
+            client, names, url, partial(Callers, make_client), start_push, output_client
+        )
         for name in names:
-            output.line(f"{name}: {url}/{name}")
+            # Without the last slash, the JavaScript SDK would look for the card at the root.
+            output.line(f"{name}: {url}/{quote(name)}/")
         sys.stdout.flush()
         await server.run(application)
 

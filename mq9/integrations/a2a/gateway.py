@@ -81,7 +81,6 @@ from mq9.integrations.a2a.version_0_3 import (
     OLDER_CARD_PATH,
     ByVersion,
     card_for_both_versions,
-    ends_subscription,
     is_0_3,
 )
 
@@ -96,19 +95,21 @@ async def gateway(
     url: str,
     make_callers: Callable[[str], Callers],
     start_push: Callable[[str], Awaitable[PushConfigs | None]] | None = None,
+    output_client: Client | None = None,
 ) -> Starlette:
     """The web application for the agents with these names. Raises NotFound.
 
     `url` is the address at which clients reach it. `make_callers` and `start_push` get the mailbox
-    of an agent.
+    of an agent. `output_client` is a second connection, for the live output.
     """
     mounts = []
     for name in [names] if isinstance(names, str) else names:
         agent = await find_agent(client, name, is_published=True)
         configs = await start_push(agent.mail_address) if start_push is not None else None
-        handler = AgentHandler(
-            RemoteAgent(client, agent.mail_address, is_plain=agent.is_plain), configs
+        remote = RemoteAgent(
+            client, agent.mail_address, is_plain=agent.is_plain, output_client=output_client
         )
+        handler = AgentHandler(remote, configs)
         login = Middleware(
             AuthenticationMiddleware,
             backend=make_callers(agent.mail_address),
@@ -230,15 +231,20 @@ class Parameters:
 
 
 class TrailingSlash:
-    """Serves `/NAME` like `/NAME/`, because most clients follow no redirect of a POST."""
+    """Serves `/NAME` like `/NAME/`, and `/NAME//PATH` like `/NAME/PATH`.
+
+    Most clients follow no redirect of a POST, and many append `/PATH` to the URL that they get.
+    """
 
     def __init__(self, app: ASGIApp, paths: set[str]) -> None:
         self._app = app
         self._paths = paths
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope.get("path", "").removeprefix(scope.get("root_path", "")) in self._paths:
-            scope = {**scope, "path": scope["path"] + "/"}
+        root = scope.get("root_path", "")
+        agent_path, _, rest = scope.get("path", "").partition("//")
+        if agent_path.removeprefix(root) in self._paths:
+            scope = {**scope, "path": f"{agent_path}/{rest}"}
         await self._app(scope, receive, send)
 
 
@@ -324,10 +330,11 @@ class AgentHandler(RequestHandler):
     async def on_subscribe_to_task(
         self, params: SubscribeToTaskRequest, context: ServerCallContext
     ) -> AsyncGenerator[Event, None]:
-        async for event in self._agent.subscribe(params.id, context.user.user_name):
+        until_question = is_0_3(context.state.get("headers", {}))
+        async for event in self._agent.subscribe(
+            params.id, context.user.user_name, until_question=until_question
+        ):
             yield event
-            if is_0_3(context.state.get("headers", {})) and ends_subscription(event):
-                return
 
     @validate_request_params
     async def on_get_task(self, params: GetTaskRequest, context: ServerCallContext) -> Task:

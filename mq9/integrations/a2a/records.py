@@ -41,7 +41,7 @@ from google.protobuf.json_format import MessageToDict, ParseError
 
 from mq9.client.data.values import decode_payload
 from mq9.client.data.wire import Payload, message_payload
-from mq9.common.config.limits import TASK_EVENT_BYTES_MAX
+from mq9.common.config.limits import ADDRESS_BYTES_MAX, TASK_EVENT_BYTES_MAX
 from mq9.common.files import exact_json
 from mq9.common.files.json_depth import shallow
 
@@ -50,7 +50,10 @@ BINDING: Final = "urn:mq9:a2a:v1"
 # replaces an event that is too large; its reader reads the task instead
 SHORTENED: Final = {"shortened": True}
 SESSIONS: Final = "a2a."
+_AGENT_CHARS_MAX: Final = 10  # of the hash of an agent, in the address of a session
+RESULT: Final = "result"  # the id of the artifact of a plain agent
 _SENDER: Final = "a2a-message"
+_NO_TEXT: Final = "a2a-no-text"  # the header of a message whose caller accepts no text
 _SENDER_CHARS_MAX: Final = 8 * 1024  # half of the headers that a message can have
 _QUESTION_FIELDS: Final = ("agent", "choices", "type", "schema", "approvers", "refusal")
 UNPROCESSED: Final = (TaskState.TASK_STATE_SUBMITTED, TaskState.TASK_STATE_WORKING)
@@ -131,6 +134,19 @@ def plain_payload(message: Message) -> Payload:
     raise ContentTypeNotSupportedError("the agent accepts text, or one part with data or bytes")
 
 
+def accepts_text(request: SendMessageRequest) -> bool:
+    """Return whether a caller names no output modes, or one that includes plain text."""
+    modes = request.configuration.accepted_output_modes
+    media_types = [mode.partition(";")[0].strip().lower() for mode in modes]
+    # Many clients write `text`, as the first examples of A2A did.
+    return not modes or any(each.partition("/")[0] in ("text", "*") for each in media_types)
+
+
+def modes_header(request: SendMessageRequest) -> dict[str, str]:
+    """Return the header from which later readers of the task learn `accepts_text`."""
+    return {} if accepts_text(request) else {_NO_TEXT: "true"}
+
+
 def sender_header(message: Message) -> dict[str, str]:
     """The header with all that a plain agent does not get: the message's id and metadata.
 
@@ -161,8 +177,17 @@ def decode(value: Any, task_id: str) -> Event | None:
     return event if task_id == (event.id if isinstance(event, Task) else event.task_id) else None
 
 
-def read_task(task_id: str, fields: dict[str, Any]) -> Task:
-    """The task in the reply of a TASK.GET."""
+def caller_accepts_text(fields: dict[str, Any]) -> bool:
+    """Return `accepts_text` for the first message in a reply of TASK.GET, or True without one."""
+    first = next((each["message"] for each in fields["events"] if "message" in each), {})
+    return _NO_TEXT not in (first.get("headers") or {})
+
+
+def read_task(task_id: str, fields: dict[str, Any], *, with_text: bool | None = None) -> Task:
+    """The task in the reply of a TASK.GET.
+
+    `with_text` adds a structured result as text too. By default, the caller's message decides.
+    """
     found = decode(fields.get("result"), task_id)
     if isinstance(found, Task):
         task = found
@@ -173,7 +198,8 @@ def read_task(task_id: str, fields: dict[str, Any]) -> Task:
         if isinstance(found, Message):
             task.status.message.CopyFrom(found)
         elif fields.get("result") is not None:  # a function that returns nothing has no artifact
-            task.artifacts.append(_artifact(fields["result"]))
+            with_text = caller_accepts_text(fields) if with_text is None else with_text
+            task.artifacts.append(_artifact(fields["result"], with_text=with_text))
     state = state_value(a2a_state(fields))
     # The broker knows more than the latest event of the agent: somebody has cancelled the task, or
     # sent an answer. But an agent can continue to work while it waits for an authorisation.
@@ -257,7 +283,9 @@ def _add_rules(status: TaskStatus, question: dict[str, Any]) -> None:
         status.message.parts.append(new_text_part(f"The last answer was refused: {refusal}"))
 
 
-def read_events(task_id: str, each: dict[str, Any], fields: dict[str, Any]) -> list[Event]:
+def read_events(
+    task_id: str, each: dict[str, Any], fields: dict[str, Any], *, with_text: bool = True
+) -> list[Event]:
     """The A2A events for one event of an mq9 task. `fields` is the reply that contains it."""
     found = decode(each.get("event"), task_id)
     if found is not None:
@@ -272,7 +300,7 @@ def read_events(task_id: str, each: dict[str, Any], fields: dict[str, Any]) -> l
         TaskStatusUpdateEvent(task_id=task_id, context_id=task.context_id, status=status)
     ]
     if state == TaskState.TASK_STATE_COMPLETED and fields.get("result") is not None:
-        artifact = _artifact(fields["result"])
+        artifact = _artifact(fields["result"], with_text=with_text)
         events.insert(
             0,
             TaskArtifactUpdateEvent(
@@ -317,18 +345,22 @@ def _status(task: Task, state: TaskState, time_ms: int, value: Any) -> TaskStatu
     status.timestamp.FromMilliseconds(time_ms)
     if value is not None:
         message = Message(
-            message_id=f"{task.id}-{time_ms}", role=Role.ROLE_AGENT, parts=[_part(value)]
+            message_id=f"{task.id}-{time_ms}", role=Role.ROLE_AGENT, parts=[as_part(value)]
         )
         message.task_id, message.context_id = task.id, task.context_id
         status.message.CopyFrom(message)
     return status
 
 
-def _artifact(value: Any) -> Artifact:
-    return Artifact(artifact_id="result", parts=[_part(value)])
+def _artifact(value: Any, *, with_text: bool) -> Artifact:
+    artifact = Artifact(artifact_id=RESULT, parts=[as_part(value)])
+    if with_text and artifact.parts[0].HasField("data"):  # Many clients read only text.
+        artifact.parts.append(new_text_part(exact_json.dumps(value, ensure_ascii=False)))
+    return artifact
 
 
-def _part(value: Any) -> Part:
+def as_part(value: Any) -> Part:
+    """Return the part for a value of a plain agent: bytes, text or data."""
     if isinstance(value, bytes):
         return new_raw_part(value)
     return new_text_part(value) if isinstance(value, str) else new_data_part(value)
@@ -349,7 +381,7 @@ def _history(task_id: str, events: Sequence[dict[str, Any]]) -> list[Message]:
             headers = each["message"].get("headers") or {}
             message = _without_parts(headers.get(_SENDER, "")) or Message(role=Role.ROLE_USER)
             message.message_id = message.message_id or f"{task_id}-{each['msg_id']}"
-            message.parts.append(_part(decode_payload(payload, headers)))
+            message.parts.append(as_part(decode_payload(payload, headers)))
         message.task_id = task_id
         history.append(message)
     return history
@@ -378,11 +410,21 @@ def session_prefix(caller: str) -> str:
     )
 
 
-def session_address(caller: str, context_id: str) -> str:
-    """The address of the session for a context. So each task names its caller and its context."""
-    return (
-        session_prefix(caller) + base64.b32encode(context_id.encode()).decode().rstrip("=").lower()
-    )
+def session_address(caller: str, context_id: str, agent: str = "") -> str:
+    """The address of the session for a context. So each task names its caller and its context.
+
+    With the address of an `agent`, the session has only the messages of this agent.
+    """
+    prefix, context = session_prefix(caller), _base32(context_id.encode())
+    if not agent:
+        return prefix + context
+    # The longest id leaves three characters. They separate only the agents of one caller.
+    chars = min(_AGENT_CHARS_MAX, ADDRESS_BYTES_MAX - len(f"{prefix}.{context}"))
+    return f"{prefix}{_base32(hashlib.sha256(agent.encode()).digest())[:chars]}.{context}"
+
+
+def _base32(raw: bytes) -> str:
+    return base64.b32encode(raw).decode().rstrip("=").lower()
 
 
 def context_of(fields: dict[str, Any]) -> str:

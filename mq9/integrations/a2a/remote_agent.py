@@ -50,10 +50,16 @@ from mq9.client.tasks.task import ENDED
 from mq9.client.tasks.task_records import Question
 from mq9.common.config.limits import A2A_CONTEXT_BYTES_MAX, A2A_STREAM_S_MAX, A2A_WAIT_S_MAX
 from mq9.errors import CapacityError, Forbidden, Mq9Error, NotFound, RequestError, TaskEnded
+from mq9.integrations.a2a.conversations import Conversations
+from mq9.integrations.a2a.live_output import Change, LiveOutput
 from mq9.integrations.a2a.records import (
+    accepts_text,
     as_updates,
+    caller_accepts_text,
+    context_of,
     decode,
     has_stopped,
+    modes_header,
     open_question,
     plain_payload,
     read_task,
@@ -113,12 +119,23 @@ class RemoteAgent:
     """An agent and its mailbox.
 
     `is_plain`: the agent is a function for `client.work`, and knows nothing about A2A.
+    `output_client` reads its live output. The broker limits the waiting requests of a connection,
+    and each stream has one for the events and one for the output.
     """
 
-    def __init__(self, client: CommandClient, mail_address: str, *, is_plain: bool = False) -> None:
+    def __init__(
+        self,
+        client: CommandClient,
+        mail_address: str,
+        *,
+        is_plain: bool = False,
+        output_client: CommandClient | None = None,
+    ) -> None:
         self._client = client
         self._mail_address = mail_address
         self._is_plain = is_plain
+        self._output_client = output_client or client
+        self._conversations = Conversations(client, mail_address)
 
     async def send(
         self,
@@ -173,9 +190,10 @@ class RemoteAgent:
                 yield apply_history_length(sent.task, request.configuration)
                 return
             is_task_shown = False
-            async for generation, event in self._follow(
-                sent.task.id, Position(sent.after), SHOW_TASK_AFTER_S
-            ):
+            changes = self._follow(sent.task.id, Position(sent.after), SHOW_TASK_AFTER_S)
+            if self._is_plain and accepts_text(request):
+                changes = self._live_output(sent.task).merge(changes, sent.is_ended_by)
+            async for generation, event in changes:
                 if not is_task_shown and isinstance(event, Message):
                     # the task has ended, so the next message of the client must not name it
                     event.ClearField("task_id")
@@ -194,21 +212,41 @@ class RemoteAgent:
                 if sent.is_ended_by(generation, event):
                     return
 
-    async def subscribe(self, task_id: str, caller: str | None) -> AsyncGenerator[Event, None]:
-        """The task as it is, and then its events until it has ended."""
+    async def subscribe(
+        self, task_id: str, caller: str | None, *, until_question: bool = False
+    ) -> AsyncGenerator[Event, None]:
+        """The task as it is, and then its events until it has ended.
+
+        With `until_question`, the events also end when the task asks its caller.
+        """
+
+        def is_last(_: int, event: Event | None) -> bool:
+            return event is not None and has_stopped(event, also_interrupted=until_question)
+
         with a2a_errors():
             reply = await self._get(task_id, caller)
             task = read_task(task_id, reply)
             if task.status.state in TERMINAL_TASK_STATES:
                 raise UnsupportedOperationError("the task has ended")
             yield task
-            async for _, event in self._follow(task_id, Position.at(reply)):
+            # A client may subscribe to wait for an authorization, so that state ends nothing here.
+            if until_question and task.status.state == TaskState.TASK_STATE_INPUT_REQUIRED:
+                return
+            changes = self._follow(task_id, Position.at(reply))
+            if self._is_plain and caller_accepts_text(reply):
+                changes = self._live_output(task).merge(changes, is_last)
+            async for generation, event in changes:
                 for update in as_updates(event):
                     yield update
+                if until_question and is_last(generation, event):
+                    return
+
+    def _live_output(self, task: Task) -> LiveOutput:
+        return LiveOutput(self._output_client, self._mail_address, task)
 
     async def _follow(
         self, task_id: str, position: Position, quiet_s: float = WAIT_S
-    ) -> AsyncGenerator[tuple[int, Event | None], None]:
+    ) -> AsyncGenerator[Change, None]:
         end_s = asyncio.get_running_loop().time() + A2A_STREAM_S_MAX
         async for change in follow(
             self._client, self._mail_address, task_id, position, quiet_s=quiet_s
@@ -250,8 +288,8 @@ class RemoteAgent:
         """
         if caller == "" and not _is_uuid(request.context_id):
             return ListTasksResponse(page_size=request.page_size or 50)
-        prefix = "" if caller is None else session_prefix(caller)
-        session = session_address(caller or "", request.context_id) if request.context_id else ""
+        wants_all = caller is None and not request.context_id
+        prefix = "" if wants_all else session_prefix(caller or "")
 
         async def read(task_id: str) -> Task | None:
             try:
@@ -260,8 +298,9 @@ class RemoteAgent:
                 return None
 
         def is_match(fields: dict[str, Any]) -> bool:
-            found = fields.get("session", "")
-            return bool(found == session if session else found.startswith(prefix))
+            if not fields.get("session", "").startswith(prefix):
+                return False
+            return not request.context_id or context_of(fields) == request.context_id
 
         with a2a_errors():
             while True:
@@ -310,20 +349,7 @@ class RemoteAgent:
         if message.task_id:
             return await self._continue(request, caller, on_behalf_of)
         message.context_id = message.context_id or str(uuid.uuid4())
-        options: SendOptions = {}
-        if caller is not None:
-            if len(message.context_id.encode()) > A2A_CONTEXT_BYTES_MAX:
-                raise InvalidParamsError(
-                    f"the id of a context has at most {A2A_CONTEXT_BYTES_MAX} bytes"
-                )
-            options["session"] = session_address(caller, message.context_id)
-            await self._client.mailbox_create(
-                options["session"], exist_ok=True, ttl_s=SESSION_KEEP_S
-            )
-        # a client that repeats its request gets the same task
-        if msg_id := _idempotency_id(message, caller):
-            options["msg_id"] = msg_id
-        reply = await self._post(request, options, "new")
+        reply = await self._open_task(request, caller)
         if "task" not in reply:
             raise InvalidParamsError(
                 "this message was sent before, and its task does not exist any more"
@@ -336,6 +362,43 @@ class RemoteAgent:
         task.status.state = TaskState.TASK_STATE_SUBMITTED
         task.status.timestamp.GetCurrentTime()
         return _Sent(task, reply["generation"], reply["generation"])
+
+    async def _open_task(self, request: SendMessageRequest, caller: str | None) -> dict[str, Any]:
+        """Send the first message of a task, and return the reply of the broker."""
+        options: SendOptions = {}
+        # a client that repeats its request gets the same task
+        if msg_id := _idempotency_id(request.message, caller):
+            options["msg_id"] = msg_id
+        if caller is None:
+            return await self._post(request, options, "new")
+
+        context_id = request.message.context_id
+        if len(context_id.encode()) > A2A_CONTEXT_BYTES_MAX:
+            raise InvalidParamsError(
+                f"the id of a context has at most {A2A_CONTEXT_BYTES_MAX} bytes"
+            )
+        # All anonymous callers share their sessions, so only a secret id keeps them apart.
+        is_private = bool(caller) or _is_uuid(context_id)
+        # An A2A agent gets the id of the context, and keeps its history itself.
+        if self._is_plain and is_private:
+            options["session"] = session = session_address(caller, context_id, self._mail_address)
+            if await self._create_if_it_fits(session):
+                return await self._conversations.open_task(
+                    session, lambda turn: self._post(request, options | turn, "new")
+                )
+        options["session"] = session = session_address(caller, context_id)
+        await self._client.mailbox_create(session, exist_ok=True, ttl_s=SESSION_KEEP_S)
+        return await self._post(request, options, "new")
+
+    async def _create_if_it_fits(self, session: str) -> bool:
+        """Create a session. Returns False if the prefix of a tenant makes its address too long."""
+        try:
+            await self._client.mailbox_create(session, exist_ok=True, ttl_s=SESSION_KEEP_S)
+        except RequestError as failure:
+            if failure.code != "INVALID_ADDRESS":
+                raise
+            return False
+        return True
 
     async def _continue(
         self, request: SendMessageRequest, caller: str | None, on_behalf_of: str
@@ -421,9 +484,8 @@ class RemoteAgent:
             headers["mq9-on-behalf-of"] = on_behalf_of
         if self._is_plain:
             value = _plain_value(request.message, question)
-            return await self._client.post(
-                self._mail_address, value, options, {**headers, **sender_header(request.message)}
-            )
+            headers |= sender_header(request.message) | modes_header(request)
+            return await self._client.post(self._mail_address, value, options, headers)
         return await self._client.post(self._mail_address, MessageToDict(request), options, headers)
 
 

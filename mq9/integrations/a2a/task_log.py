@@ -28,6 +28,8 @@ from mq9.integrations.a2a.records import (
     SHORTENED,
     a2a_state,
     as_events,
+    caller_accepts_text,
+    decode,
     question_event,
     read_events,
     read_task,
@@ -82,7 +84,8 @@ async def next_events(
     reply = await client.command(
         "TASK.GET", mail_address, task_id, fields=request, wait_s=wait_ms / 1000
     )
-    after, events = _new_events(task_id, known.after, reply)
+    with_text = await _needs_text(client, mail_address, task_id, reply)
+    after, events = _new_events(task_id, known.after, reply, with_text=with_text)
     if after < reply["generation"]:  # a question must follow all events
         return NewEvents(Position(after), events, has_ended=False)
     position = Position.at(reply)._replace(after=after)
@@ -121,8 +124,19 @@ async def follow(
                 yield position.after, None
 
 
+async def _needs_text(
+    client: CommandClient, mail_address: str, task_id: str, reply: dict[str, Any]
+) -> bool:
+    """Return whether a reply of TASK.GET has a structured result for a caller that accepts text."""
+    result = reply.get("result")
+    if result is None or isinstance(result, str) or decode(result, task_id) is not None:
+        return False
+    beginning = await client.command("TASK.GET", mail_address, task_id, fields={"limit": 1})
+    return caller_accepts_text(beginning)
+
+
 def _new_events(
-    task_id: str, after: int, reply: dict[str, Any]
+    task_id: str, after: int, reply: dict[str, Any], *, with_text: bool
 ) -> tuple[int, list[tuple[int, Event]]]:
     """The latest generation that the client knows now, and the events with their generations."""
     found: list[tuple[int, Event]] = []
@@ -130,12 +144,12 @@ def _new_events(
         # the broker keeps the latest 1000 events
         if each["generation"] > after + 1 or each.get("event") == SHORTENED:
             latest = reply["generation"]
-            return latest, [
-                *found,
-                *((latest, event) for event in as_events(read_task(task_id, reply))),
-            ]
+            task = read_task(task_id, reply, with_text=with_text)
+            return latest, [*found, *((latest, event) for event in as_events(task))]
         after = each["generation"]
-        found += [(after, event) for event in read_events(task_id, each, reply)]
+        found += [
+            (after, event) for event in read_events(task_id, each, reply, with_text=with_text)
+        ]
     return after, found
 
 

@@ -10,15 +10,12 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from a2a.compat.v0_3.conversions import to_compat_task
-from a2a.server.events import Event
 from a2a.server.request_handlers.response_helpers import agent_card_to_dict
-from a2a.types import AgentCard, Task, TaskState
+from a2a.types import AgentCard, Task
 from google.protobuf.json_format import MessageToDict
 from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Receive, Scope, Send
 from starlette.types import Message as AsgiMessage
-
-from mq9.integrations.a2a.records import has_stopped
 
 OLDER_CARD_PATH: Final = "/.well-known/agent.json"
 _DATA: Final = b"data: "
@@ -52,13 +49,6 @@ def card_for_both_versions(card: AgentCard) -> dict[str, Any]:
 def encode_task(task: Task) -> dict[str, Any]:
     """Return a task as the JSON of 0.3, which is the body of a push notification."""
     return to_compat_task(task).model_dump(mode="json", by_alias=True, exclude_none=True)
-
-
-def ends_subscription(event: Event) -> bool:
-    """Return whether a client of 0.3 expects its stream to end after this event."""
-    if isinstance(event, Task):  # A client may subscribe to wait for an authorization.
-        return bool(event.status.state == TaskState.TASK_STATE_INPUT_REQUIRED)
-    return has_stopped(event)
 
 
 class ByVersion:

@@ -7,6 +7,7 @@ import uuid
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from urllib.parse import urljoin
 
 import httpx
 import pytest
@@ -57,7 +58,11 @@ async def test_client_of_the_sdk(
     agent: None, shared_server: ServerProcess, start_gateway: StartGateway
 ) -> None:
     url = start_gateway(shared_server.url, CARD.name)
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(DEADLINE_S), httpx.AsyncClient() as http:
+        # The JavaScript SDK resolves the path of the card, and other clients append it.
+        card = ".well-known/agent-card.json"
+        for card_url in (urljoin(url, card), f"{url}/{card}"):
+            assert (await http.get(card_url)).json()["name"] == CARD.name
         for binding in ("JSONRPC", "HTTP+JSON"):
             factory = ClientFactory(ClientConfig(supported_protocol_bindings=[binding]))
             client = await factory.create_from_url(url)
