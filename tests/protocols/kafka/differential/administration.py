@@ -23,11 +23,10 @@ def administer(client: RawKafka, topic: str) -> list[str]:
 
 
 def _wait_until(is_ready: Callable[[], bool]) -> None:
-    """Kafka applies a change of its topics a moment after the reply."""
+    """Kafka applies a change a moment after its reply. Each check waits for another reply."""
     until_s = time.monotonic() + READY_S
     while not is_ready():
         assert time.monotonic() < until_s, "the broker is not ready"
-        time.sleep(0.1)
 
 
 def _topics(client: RawKafka, existing: str) -> Iterator[str]:
