@@ -131,6 +131,10 @@ class Function:
         running = asyncio.get_running_loop().run_in_executor(
             self._threads, context.run, self._call, task, arguments
         )
+        return await self._await_thread(task, running)
+
+    async def _await_thread(self, task: RunningTask, running: asyncio.Future[Any]) -> Any:
+        """Return the result of `_call`, or None if the worker has abandoned its thread."""
         framework_end_s = math.inf
         while not running.done():
             if task.is_suspended and task.open_run().supervisor is not None:
