@@ -86,3 +86,28 @@ async def test_verdicts_and_subtasks_stay(shared_server: ServerProcess, tmp_path
                     await answer(task, {"name": "Ana", "nights": 3})
                     assert await task.result() == [[1, 2], [1, 1, 3]]
     assert mails == [{"to": [8, 1]}] * 2
+
+
+OLD_CALLER = """
+import sys, mq9
+
+with mq9.connect_sync(sys.argv[1]) as client:
+    print([step.result for step in client.task(sys.argv[2]).steps() if step.kind == "answer"])
+"""
+
+
+async def test_old_caller_reads_a_no_as_false(shared_server: ServerProcess, tmp_path: Path) -> None:
+    async def refund(_order: str, task: mq9.RunningTask) -> bool:
+        return await task.approve("Refund?", name="refund")
+
+    async with mq9.connect(shared_server.url) as client:
+        box = await client.mailbox_create(ttl_s=600)
+        async with client.work(box, refund):
+            task = await client.submit(box, "order 7")
+            await answer(task, False)
+            await task.result()
+        assert [step.answered is not None for step in await task.steps()] == [True]
+    old = running_in(packages_of(BY_NAME["0.10"], tmp_path))
+    command = [*old, sys.executable, "-c", OLD_CALLER, shared_server.url, task.id]
+    process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
+    assert (await process.communicate())[0] == b"[False]\n"

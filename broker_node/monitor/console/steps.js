@@ -12,7 +12,7 @@ const PREVIEW_CHARS = 120;
 // The fields in the value of a row: docs/design/replay.md#journal.
 const CLIENT_FIELDS = [
   ...["result", "parts", "bytes", "default", "id", "node", "reason", "state", "candidates"],
-  "answered",
+  "as_json",
   ...["fits", "unfit", "types", "subclasses", "class", "base"], // what a replay needs to restore the type
 ];
 // For each kind of row: its word, and the class of its bar.
@@ -158,7 +158,7 @@ export class Steps {
         row.error && h("p.problem", row.error),
         row.items ? this.#itemsView(row, rowView, showMore) : this.#resultView(row),
       ];
-      const answered = row.kind === "answer" && answeredView(row.value?.answered);
+      const answered = row.kind === "answer" && answeredView(row.value?.class);
       return h("li", label, h("div.track", bar), times, outcome, answered);
     };
     const total = h(

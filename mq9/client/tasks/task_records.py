@@ -17,15 +17,16 @@ from mq9.errors import error
 from mq9.protocol.labels import TEXT
 from mq9.protocol.usage import Usage
 
-# This field of an answer's value has the JSON of the header `mq9-answered`.
-ANSWERED: Final = "answered"
+# This field of an answer's value has the JSON of the header `mq9-answered`. Callers of release 0.10
+# take a value with an unknown field for the result itself, and they know and ignore this name.
+ANSWERED: Final = "class"
 # The real reason would show a part of a sealed answer to the broker.
 SEALED_REFUSAL: Final = "the answer does not fit the question"
 # See docs/design/replay.md#journal.
 _VALUE_FIELDS: Final = frozenset({
     "result", "bytes", "parts", "default", "id", "node", "reason", "state", "candidates",
     "exception", "nested_keys", "fits", "unfit", "types", "subclasses", "class", "base", "$sealed",
-    "answered", "as_json",
+    "as_json",
 })  # fmt: skip
 
 
