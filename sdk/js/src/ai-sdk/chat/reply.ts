@@ -7,7 +7,7 @@
 import type { UIMessageChunk } from "ai";
 import type { Question } from "../../questions.js";
 import type { Part } from "../../task.js";
-import { isEqual } from "../../values.js";
+import { encodeJson, isEqual } from "../../values.js";
 
 type Chunks = Generator<UIMessageChunk>;
 type Emitted = Pick<Part, "type" | "source" | "id" | "value">;
@@ -53,7 +53,7 @@ export class Reply {
     const [key = "", call] = named.find(([, each]) => isEqual(each.input, input)) ?? named[0] ?? [];
     this.#calls.delete(key);
     const toolCallId = call?.toolCallId ?? `${this.id}-${question.id}`;
-    const toolMetadata = { question: question.id };
+    const toolMetadata = toolMetadataOf(question, input);
     yield {
       type: "tool-input-available",
       toolCallId,
@@ -170,6 +170,17 @@ function textOf(block: Block): string {
 
 function metadataOf({ source }: Emitted) {
   return source ? { providerMetadata: { mq9: { source } } } : {};
+}
+
+/** What a person must see beside the input of a call. The page's JSON.parse rounds large numbers. */
+function toolMetadataOf({ id, value, refusal }: Question, input: unknown) {
+  const inputJson = encodeJson(input, "the question");
+  return {
+    question: id,
+    ...(Object(value).cut === true && { cut: true }),
+    ...(refusal && { refusal }),
+    ...(JSON.stringify(JSON.parse(inputJson)) !== inputJson && { inputJson }),
+  };
 }
 
 /** The standard questions of the adapters name their tool (docs/design/frameworks.md). All others are the tool `question`. */
