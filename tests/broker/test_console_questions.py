@@ -157,6 +157,9 @@ def test_link_works_in_a_new_tab_and_the_task_names_who_answered(
     link = f"{server.monitor_url}/console/#/question/{BOX}/{task}"
     tab.open(link)
     see(tab, "Only these may answer: rita, group:finance", "You are not among")
+    tenant, _, name = BOX.partition(".")  # A person outside a tenant follows its link.
+    tab.run(f"main.replaceChildren(); location.hash = '#/question/{name}/{task}/{tenant}'")
+    see(tab, "Refund?")
     log_in(tab, server, "rita", "inbox")
     see(tab, "1 open question")
     with tab.other_tab(link):

@@ -121,6 +121,8 @@ class Announcer:
 
         address, task = self._mailboxes.access.shown_address(mailbox.name), question.task.decode()
         link = f"{webhook.console_url}/console/#/question/{quote(address, safe='')}/{task}"
+        if address != mailbox.name:  # An approver outside the tenant needs the full address.
+            link += f"/{self._mailboxes.access.tenant_at(mailbox.name)}"
         data = {"mail_address": address, "task": task, "id": question.id, "url": link}
         name = b"%b %b %d" % (mailbox.address, question.task, question.number)
         now_ms = self._mailboxes.clock.real_ms()

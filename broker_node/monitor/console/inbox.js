@@ -28,7 +28,8 @@ export function inbox(context) {
 }
 
 /** It needs no grant but `send` for the mailbox, as an answer does. */
-export function question({ parts: [address, id], ...context }) {
+export function question({ parts: [name, id, tenant], ...context }) {
+  const address = tenant && !client.tenant ? `${tenant}.${name}` : name;
   const read = async () => {
     const found = await client.request(`TASK.GET.${address}.${id}`, { why: true, limit: 1 });
     const task = { ...found, mail_address: address, task: id };

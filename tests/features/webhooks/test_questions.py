@@ -62,6 +62,18 @@ def test_new_question_is_announced_once_without_its_content(site: AnnouncedMailb
     assert [each.call_id != call.call_id for each in site.calls_in(1)] == [True]
 
 
+def test_link_names_the_tenant_of_a_short_address() -> None:
+    with AnnouncedMailboxes(is_cluster=False) as site:
+        site.grant("tenant acme prefix=always", "boss may send, receive, manage acme.>")
+        good(site.boss.command("MAILBOX.CREATE", {"name": "acme.jobs"}))
+        good(site.boss.command("WEBHOOK.SET.acme.jobs", {"url": "https://a.example/", **QUESTIONS}))
+        task = "t" * 26
+        asking = {"if_generation": 0, "state": "input-required"}
+        good(site.boss.command(f"TASK.UPDATE.acme.jobs.{task}", asking))
+        (call,) = site.calls_in(1)
+        assert call.data["url"] == f"https://mq9.example/console/#/question/jobs/{task}/acme"
+
+
 def test_failed_call_for_an_open_question_survives_a_restart(
     site: AnnouncedMailboxes,
 ) -> None:
