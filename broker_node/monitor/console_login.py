@@ -30,6 +30,8 @@ log = logging.getLogger("mq9.access")
 _REASON_CHARS_MAX: Final = 300  # of the provider's own words
 # A code or a refresh token may work only once, so a slow reply is better than a repetition.
 _TIMEOUT_S: Final = 12.0
+# Servers refuse longer URLs, as with many groups. Without the token, a provider asks to confirm.
+_HINT_CHARS_MAX: Final = 6000
 _Reply = TypeVar("_Reply")
 
 
@@ -177,7 +179,7 @@ class Provider:
         url = _with_query(
             metadata.end_session_endpoint,
             client_id=self._settings.oauth_client_id,
-            id_token_hint=request.id_token,
+            id_token_hint=request.id_token if len(request.id_token) <= _HINT_CHARS_MAX else "",
             post_logout_redirect_uri=request.redirect_uri,
         )
         return {"url": url}
