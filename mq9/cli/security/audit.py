@@ -157,6 +157,9 @@ def _print_event(event: Event, *, as_json: bool) -> None:
     ]
     if "task_id" in event:
         words.append(event["task_id"])
+    is_message_to_task = "task" in event and event["command"] in ("MSG.SEND", "TASK.ANSWER")
+    if is_message_to_task and "detail" in event:  # It tells an answer from a repetition.
+        words.append(event["detail"])
     if event.get("method") == "task token":  # The user has only made the token.
         words.append("with a task token")
     if "on_behalf_of" in event:
