@@ -266,6 +266,11 @@ def _variable(name: str, value: str = "") -> list[Manifest]:
             settings=OAUTH | {"oauth_audience": ""},
             extraEnv=_variable("MQ9_OAUTH_AUDIENCE"),
         ),
+        _broker(
+            "cluster",
+            settings=OAUTH | {"oauth_client_id": "console", "oauth_scopes": "openid groups"},
+            extraEnv=_variable("MQ9_OAUTH_CLIENT_SECRET"),
+        ),
         _broker(settings={"metrics_port": -1}, http={"enabled": True, "port": 9090}),
         {
             "federation": {
@@ -286,6 +291,7 @@ def test_settings_work_together(values: Manifest) -> None:
     ("values", "text"),
     [
         (_broker(settings={"workers": 2, "storage": "memory"}), "needs a disk"),
+        (_broker("cluster", settings={"oauth_client_id": "console"}), "needs oauth_issuer"),
         (_broker(settings=OAUTH), "needs broker.settings.access_file"),
         (
             _broker("cluster", settings=OAUTH | {"oauth_keys": "http://issuer.invalid"}),

@@ -258,6 +258,16 @@ def test_each_broker_publishes_its_own_port(
         assert settings.kafka_advertise == (f"127.0.0.1:{port}" if protocol == "kafka" else "")
 
 
+@pytest.mark.parametrize("name", [*BROKERS, "single"])
+def test_single_sign_on_reaches_each_broker(plain: dict[str, dict[str, Any]], name: str) -> None:
+    issuer = "https://issuer.invalid"
+    given = {"MQ9_OAUTH_ISSUER": issuer, "MQ9_OAUTH_KEYS": f"{issuer}/keys"}
+    added = services(given, ROOT / "deploy" / "compose-sso.yml")[name]["environment"]
+    secrets = {"MQ9_CLUSTER_TOKEN": "t", "MQ9_TOKEN": "t"}
+    settings = resolve({}, image_environment() | plain[name]["environment"] | added | secrets)
+    assert (settings.oauth_issuer, settings.oauth_client_id) == (issuer, "mq9")
+
+
 def test_environment_variables_override_generated_keys(tmp_path: Path) -> None:
     composition = Composition(tmp_path, MQ9_CLUSTER_TOKEN="own token", MQ9_META_SECRET="own secret")
     assert composition.environment("meta1")["MQ9_META_TOKEN"] == "own token"
