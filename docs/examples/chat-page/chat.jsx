@@ -19,6 +19,9 @@ const HIDDEN = /(?![\t\n])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Poi
 const codeOf = (character) => `[U+${character.codePointAt(0).toString(16).toUpperCase()}]`;
 const textOf = (value) => (typeof value === "string" ? value : JSON.stringify(value, null, 2));
 const show = (value) => textOf(value)?.replace(HIDDEN, codeOf);
+const isRounded = (value, { source }) => typeof value === "number" && String(value) !== source;
+const keepDigits = (_key, value, context) =>
+  isRounded(value, context) ? JSON.rawJSON(context.source) : value;
 // The second click of a double click could meet the next question.
 const once = (action) => (event) => event.detail < 2 && action();
 
@@ -91,10 +94,14 @@ function Part({ part, canAnswer }) {
     );
   if (!isToolUIPart(part)) return <pre>{show(part.data)}</pre>;
   const decide = (approved) => chat.addToolApprovalResponse({ id: part.approval.id, approved });
+  const { cut, refusal, inputJson } = part.toolMetadata ?? {};
+  const input = inputJson ? JSON.parse(inputJson, keepDigits) : part.input;
   return (
     <section className={part.state}>
       <b>{getToolName(part)}</b>
-      <pre>{show(part.type === "tool-question" ? part.input.question : part.input)}</pre>
+      <pre>{show(part.type === "tool-question" ? input.question : input)}</pre>
+      {cut && <p role="alert">The agent has shortened these arguments. You do not see them all.</p>}
+      {refusal && <p role="alert">The agent has refused the last answer: {show(refusal)}</p>}
       {part.state.startsWith("output") && (
         <output>
           {part.state === "output-denied" ? "Denied" : show(part.errorText ?? part.output)}
@@ -119,13 +126,20 @@ function Answer({ part }) {
     chat.addToolOutput({ tool: getToolName(part), toolCallId: part.toolCallId, output });
   function submit(event) {
     event.preventDefault();
-    const text = event.target.elements.answer.value;
+    const field = event.target.elements.answer;
+    const text = field.value;
+    const isJson = type && type !== "string";
+    if (isJson && /\d{16}/.test(text.replace(/"(?:\\.|[^"\\])*"/g, ""))) {
+      field.setCustomValidity("This page would round a number with so many digits.");
+      return field.reportValidity();
+    }
     try {
-      answer(type && type !== "string" ? JSON.parse(text) : text);
+      answer(isJson ? JSON.parse(text) : text);
     } catch {
       answer(text); // the broker says what it expects
     }
   }
+  const clearProblem = (event) => event.target.setCustomValidity("");
   if (choices.length)
     return choices.map((choice) => (
       <button key={show(choice)} onClick={once(() => answer(choice))}>
@@ -134,7 +148,7 @@ function Answer({ part }) {
     ));
   return (
     <form onSubmit={submit}>
-      <input name="answer" aria-label="Answer" required />
+      <input name="answer" aria-label="Answer" required onInput={clearProblem} />
       <button>Answer</button>
     </form>
   );

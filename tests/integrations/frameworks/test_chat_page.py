@@ -8,6 +8,7 @@ import shutil
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -237,6 +238,30 @@ async def test_page_has_questions_sources_and_errors(
                 "canceled",
             ]
             await check_requests(page.url, address)
+
+
+async def cashier(_text: str, task: mq9.RunningTask) -> str:
+    await task.approve({"approve": "pay", "arguments": {"to": 2**60 + 1}, "cut": True})
+    return f"paid {await task.ask('How much?', type=Decimal)}"
+
+
+async def test_page_shows_exact_numbers_cuts_and_refusals(
+    tab: Any, tmp_path: Path, shared_server: ServerProcess
+) -> None:
+    async with mq9.connect(shared_server.url) as client:
+        address = await client.mailbox_create(ttl_s=600)
+        async with (
+            client.work(address, cashier),
+            open_page(tab, tmp_path, shared_server.url, address) as page,
+        ):
+            await page.enter("Pay")
+            await page.shows(f'"to": {2**60 + 1}')
+            await page.shows("has shortened these arguments")
+            await page.click("Approve")
+            await page.enter("19,90", "answer")
+            await page.shows("has refused the last answer")
+            await page.enter("19.90", "answer")
+            await page.shows("paid 19.90")
 
 
 async def check_requests(url: str, address: str) -> None:
