@@ -187,7 +187,7 @@ def test_audit_log_of_root_and_subtask_has_each_attempt() -> None:
         assert audited(desk, root) == [refused, accepted, refused, refused, ("", "", "ok")]
 
 
-def test_records_and_audit_log_tell_an_approval_from_an_earlier_message() -> None:
+def test_approval_is_told_from_an_earlier_message() -> None:
     with AuditedMailboxes(audit_retention_s=3600) as desk:
         run = desk.start()
         good(send(desk.client("eve"), b"true", task=run["task"]))
