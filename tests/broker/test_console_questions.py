@@ -169,7 +169,7 @@ def test_link_works_in_a_new_tab_and_the_task_names_who_answered(
     tab.wait_for("user.innerText === 'Log in'")
 
     message = take(boss)
-    value = {"result": True, "class": json.loads(message["headers"]["mq9-answered"])}
+    value = {"result": True, "types": json.loads(message["headers"]["mq9-answered"])}
     row = {"kind": "answer", "name": "first", "value": value}
     update(boss, message, "input-required", event="Sure?", steps=[row])
     checked_command(boss, f"TASK.ANSWER.{BOX}.{task}", {"answer": True, "on_behalf_of": "Bob"})

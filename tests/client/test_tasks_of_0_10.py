@@ -101,7 +101,7 @@ async def test_old_caller_reads_a_no_as_false(shared_server: ServerProcess, tmp_
         return await task.approve("Refund?", name="refund")
 
     async with mq9.connect(shared_server.url) as client:
-        box = await client.mailbox_create(ttl_s=600)
+        box = await client.mailbox_create("refunds.of.old.callers", ttl_s=600, public=True)
         async with client.work(box, refund):
             task = await client.submit(box, "order 7")
             await answer(task, False)

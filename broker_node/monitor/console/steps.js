@@ -158,7 +158,7 @@ export class Steps {
         row.error && h("p.problem", row.error),
         row.items ? this.#itemsView(row, rowView, showMore) : this.#resultView(row),
       ];
-      const answered = row.kind === "answer" && answeredView(row.value?.class);
+      const answered = row.kind === "answer" && answeredView(row.value?.types);
       return h("li", label, h("div.track", bar), times, outcome, answered);
     };
     const total = h(

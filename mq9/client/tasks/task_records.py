@@ -19,7 +19,7 @@ from mq9.protocol.usage import Usage
 
 # This field of an answer's value has the JSON of the header `mq9-answered`. Callers of release 0.10
 # take a value with an unknown field for the result itself, and they know and ignore this name.
-ANSWERED: Final = "class"
+ANSWERED: Final = "types"
 # The real reason would show a part of a sealed answer to the broker.
 SEALED_REFUSAL: Final = "the answer does not fit the question"
 # See docs/design/replay.md#journal.
