@@ -114,8 +114,11 @@ class SupervisedSteps:
 
     # --- Steps ------------------------------------------------------------------------------------
 
-    def plan(self, name: str, key: str, position: str = "") -> PlannedStep:
-        """Find the record with this key, or else the finished one at `position`."""
+    def plan(self, name: str, key: str, position: str = "", *, is_new: bool = False) -> PlannedStep:
+        """Find the record with this key, or else the finished one at `position`.
+
+        With `is_new`, the position only marks the call for later runs.
+        """
         run = self._run
         run.link.check_running("step")
         call = run.describe(STEP, name, key.encode(errors="replace"))
@@ -132,7 +135,7 @@ class SupervisedSteps:
             record = matcher.index.at_place(call)
             if record is None:
                 break
-            if record.ended is not None:
+            if record.ended is not None and not is_new:
                 call.input = record.input
                 return PlannedStep(name, call, has_outcome=True, is_by_position=True)
         return PlannedStep(name, call, has_outcome=False)

@@ -133,6 +133,7 @@ class Recorder:
         self._orders: defaultdict[str, _Order] = defaultdict(_Order)
         self._tool_counts: Counter[str] = Counter()
         self._failed: list[_Failure] = []
+        self._branches_with_new_tools: set[str] = set()
 
     @classmethod
     def of(cls, task: RunningTask) -> Recorder:
@@ -235,7 +236,7 @@ class Recorder:
         """
         with self._in_branch(_REQUESTS) as tools_branch:
             order = self._orders[self._steps.branch]
-            planned = self._plan_request(identity, order)
+            planned = self._plan_request(identity, order, tools_branch)
             order.running += 1
             try:
                 if not planned.has_outcome:
@@ -252,7 +253,7 @@ class Recorder:
             _count(order, identity)
             return result
 
-    def _plan_request(self, identity: Identity, order: _Order) -> PlannedStep:
+    def _plan_request(self, identity: Identity, order: _Order, tools_branch: str) -> PlannedStep:
         if order.overlap_at is None:
             # A replay is so quick that its requests need not overlap where the first run's have.
             is_stored = self._steps.has_outcome(_OVERLAP_STEP, str(order.finished))
@@ -262,7 +263,9 @@ class Recorder:
             return self._steps.plan(_REQUEST_STEP, identity.key)
         number = order.finished_by_series[identity.series]
         position = f"{self._steps.branch} {identity.series} {number}"
-        return self._steps.plan(_REQUEST_STEP, identity.key, position)
+        # No earlier run has come past a new tool call, so a record here is a parallel agent's.
+        is_new = tools_branch in self._branches_with_new_tools
+        return self._steps.plan(_REQUEST_STEP, identity.key, position, is_new=is_new)
 
     async def _before_new_request(
         self, planned: PlannedStep, order: _Order, tools_branch: str
@@ -333,6 +336,7 @@ class Recorder:
         planned = self._steps.plan(f"tool {name}", key)
         if not (planned.has_outcome or planned.is_interrupted):
             await self._await_finished_work(self._steps.branch, f"this {name}")
+            self._branches_with_new_tools.add(self._steps.branch)
         return await self._steps.step(planned, run_function)
 
     async def _await_finished_work(self, branch: str, call: str) -> None:

@@ -62,6 +62,30 @@ async def test_parallel_requests_that_are_sent_again_have_a_notice(desk, models,
     assert (len(models.calls), has_notice) == (4 if varies else 2, varies)
 
 
+async def test_request_after_a_new_tool_gets_no_other_response(desk):
+    """Two agents never overlap, and the replay lets the first one run ahead."""
+    echo = httpx.MockTransport(lambda request: httpx.Response(200, content=request.content))
+    http, runs = recorded(httpx.AsyncClient(transport=echo)), []
+
+    async def say(text):
+        return (await http.post("http://127.0.0.1", content=text)).text
+
+    @tool
+    async def search() -> None:
+        pass
+
+    async def agent(_prompt: str) -> list[str]:
+        runs.append(await say("a 1"))
+        if len(runs) == 1:
+            await say("b 1")
+            raise OSError("a crash")
+        await search()
+        return [await say("a 2"), await say("b 1")]
+
+    task, _ = await desk.finish(agent, "")
+    assert await task.result() == ["a 2", "b 1"]
+
+
 async def test_tool_in_an_error_handler_allows_the_retry(desk, models, model):
     models.outcomes["model 0"] = [500]
 
