@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { createOpenAICompatible } from "@ai-sdk/openai-compatible";
 import { generateText, ToolLoopAgent, tool } from "ai";
-import { currentTask, RetryLater, simulate } from "mq9";
+import { AnswerBy, currentTask, Mq9Error, RetryLater, simulate } from "mq9";
 import { agentWorker, runAgent } from "mq9/ai-sdk";
 import { recorded, tool as recordedTool } from "mq9/recorded";
 import { z } from "zod";
@@ -61,6 +61,80 @@ for (const waits of [false, true]) {
   assert.equal(/runs again in a replay/.test(warnings.join()), waits);
 }
 
+// Such a tool keeps its own steps, and catches no error of the adapter, also below another subagent.
+const inHook = (agent) => {
+  const prepareStep = async ({ stepNumber }) => {
+    if (!stepNumber) await agent.generate({ prompt: "Begin" });
+  };
+  return agentWorker(agentWith("note", () => "noted", { prepareStep }));
+};
+for (const isDeep of [false, true]) {
+  const writer = scriptedModel();
+  const seen = { charges: 0, runs: 0, answers: new Set() };
+  const cashier = agentWith("charge", async () => {
+    const task = currentTask();
+    seen.runs++;
+    const { text } = await generateText({ model: writer, prompt: "Write a receipt" });
+    const charge = () => task.step("charge", () => ++seen.charges, { input: text });
+    await (isDeep ? task.timeout("payment", 5000, charge) : charge());
+    seen.answers.add(await task.ask("City?", { type: "string" }).catch(() => "caught"));
+  });
+  const agent = isDeep ? agentWith("delegate", () => starts[0](cashier, "Charge")) : cashier;
+  const { state, runs } = await simulate(withReplay(inHook(agent)), "go", {
+    answers: { "City?": "Rome" },
+  });
+  assert.deepEqual(seen, { charges: 1, runs, answers: new Set(["Rome"]) });
+  assert.deepEqual([state, writer.calls.length], ["completed", 1]);
+  assert.equal(cashier.settings.model.calls.length, 2);
+}
+
+// An error of the client in a subagent's tool is a text for that subagent.
+const failing = agentWith("lookUp", () => {
+  throw new Mq9Error("MAILBOX_NOT_FOUND", "no such mailbox");
+});
+const tolerant = agentWorker(agentWith("delegate", () => starts[0](failing, "Look")));
+assert.match((await simulate(tolerant, "go")).result, /no such mailbox/);
+
+// A subagent's stream has the preliminary results of a generator.
+const counting = agentWith("count", async function* () {
+  yield* [1, 2];
+});
+const outputs = [];
+const watch = async () => {
+  for await (const part of (await counting.stream({ prompt: "Count" })).fullStream)
+    if (part.type === "tool-result") outputs.push(part.output);
+};
+await simulate(agentWorker(agentWith("watch", watch)), "go");
+assert.deepEqual(outputs, [1, 2, 2]);
+
+// Concurrent tasks that share a subagent get their own results.
+const shared = agentWith("whoAmI", async () => currentTask().message.text);
+const sharing = withReplay(agentWorker(agentWith("delegate", () => starts[0](shared, "Who?"))));
+await Promise.all(
+  ["anna", "bruno", "clara"].map(async (name) =>
+    assert.match((await simulate(sharing, name)).result, new RegExp(name)),
+  ),
+);
+
+// A streamed agent repeats no call, and each run gets its parts.
+{
+  let refunds = 0;
+  const agent = agentWith("refund", () => ++refunds, { toolApproval: { refund: "user-approval" } });
+  const texts = [];
+  const work = async (prompt) => {
+    const onPart = (part) => part.type === "text-delta" && texts.push(part.text);
+    return (await runAgent(agent, prompt, { onPart })).output;
+  };
+  const outcome = await simulate(withReplay(work), "go", { answers: { refund: true } });
+  assert.deepEqual([refunds, agent.settings.model.calls.length], [1, 2]);
+  assert.deepEqual(texts, [outcome.result, outcome.result]);
+  assert.equal(outcome.warnings.length, 0);
+  const options = { onPart() {}, budget: { modelCalls: 1 } };
+  const noting = agentWith("note", () => "noted");
+  const limited = await simulate((prompt) => runAgent(noting, prompt, options), "go");
+  assert.match(limited.reason, /budget/);
+}
+
 // Parallel calls with a clock never get each other's responses.
 const summarizer = scriptedModel();
 const pagesByText = new Map();
@@ -114,4 +188,13 @@ const wrapped = agentWorker(
 assert.equal(
   namesOf(await simulate(wrapped, "go", { answers: { pay: true } })),
   "agent,model,tool pay,model",
+);
+
+// A recorded tool has the approvers of its agent.
+const payer = agentWith("pay", recordedTool("pay", assert.fail, { approve: true }));
+await assert.rejects(
+  simulate(agentWorker(payer, { approvers: { pay: ["ana"] } }), "go", {
+    answers: { pay: new AnswerBy("eve", true) },
+  }),
+  /eve is no approver/,
 );

@@ -54,6 +54,7 @@ const verdicts = [
   [Guest, { name: "Ana" }],
   [Guest, { name: "Ana", nights: 3, remark: "late" }],
   [Guest.loose(), typo],
+  [z.preprocess(({ name, night }) => ({ name, nights: night }), Guest), typo],
   [Pet, { kind: "cat", lives: 9 }],
 ];
 for (const [schema, answer, refusal] of verdicts) {

@@ -12,7 +12,8 @@ import { consentIn, onlyTests, usesAsText } from "./inspection/approvals.js";
 import { type AskOptions, fits } from "./questions.js";
 import { gapsFor, InvalidValue, type Schema, validated } from "./schemas.js";
 import type { Asked } from "./snapshots.js";
-import { parseJson, printedJson, storedCopy } from "./values.js";
+import { withoutUnknownKeys } from "./unknown-keys.js";
+import { isEqual, parseJson, printedJson, storedCopy } from "./values.js";
 import type { Fields } from "./wire.js";
 
 const TRUTHY_REFUSAL =
@@ -127,11 +128,18 @@ export async function validatedAnswer(
     if (input !== undefined) validation = await validated(schema, input, "answer");
   }
   if (!isNew) return validation;
-  const issues = gapsFor(schema, input).map(({ path, missing, unknown }) => ({
+  const gaps = gapsFor(schema, input);
+  if (!gaps.length) return validation;
+  if (!(validation instanceof InvalidValue)) {
+    // A schema can read keys that it does not declare, for example to rename them.
+    const without = await validated(schema, withoutUnknownKeys(input, gaps), "answer");
+    const usesKeys = without instanceof InvalidValue || !isEqual(without.value, validation.value);
+    if (usesKeys) return validation;
+  }
+  const issues = gaps.map(({ path, missing, unknown }) => ({
     path,
     message: `lacks ${listed(missing)}, and has the unknown ${listed(unknown)}`,
   }));
-  if (!issues.length) return validation;
   const others = validation instanceof InvalidValue ? validation.issues : [];
   return new InvalidValue("answer", [...issues, ...others]);
 }

@@ -11,7 +11,7 @@ import { newRow, type Recorded, type Row } from "./replay/journal.js";
 import type { Run, ToolScope } from "./run.js";
 import type { RunningTask } from "./running-task.js";
 import { StepStore } from "./step-store.js";
-import type { KeyedOptions, StepFunction } from "./steps.js";
+import { type KeyedOptions, type StepFunction, toolKeyOf } from "./steps.js";
 import { type Usage, usageIn } from "./usage.js";
 import { Suspended } from "./waits.js";
 import type { Fields } from "./wire.js";
@@ -44,9 +44,22 @@ export class KeyedSteps {
     return Boolean(this.#run.step);
   }
 
-  /** The tool of a framework in whose step the caller runs, with no step of the program between. */
+  /** See `Run.tool`. */
   get tool(): ToolScope | undefined {
-    return this.#run.step?.state === "running" ? scopeOf(this.#run.link)?.tool : undefined;
+    return this.#run.tool;
+  }
+
+  /** The key of the tool to which the caller belongs, also after the tool has left its step. */
+  get toolKey(): string | undefined {
+    return scopeOf(this.#run.link)?.tool?.key;
+  }
+
+  /** Repeat a tool whose step has no result. Its calls find the records that they have made inside it. */
+  repeatTool<T>(name: string, key: string, work: () => T): T {
+    const { link } = this.#run;
+    const scope = scopeOf(link) ?? { task: this.task, link };
+    const tool = { sources: [], abandon() {}, ...this.tool, key: toolKeyOf(name, key) };
+    return runFunction({ ...scope, tool }, work);
   }
 
   /** Whether `step` stores a row for the caller. */

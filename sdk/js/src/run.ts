@@ -63,6 +63,8 @@ export interface ToolScope {
   sources: Source[];
   /** End the try without a row, because the run has ended. */
   abandon(): void;
+  /** See `KeyedOptions.leave`. */
+  leave?: () => Promise<void>;
 }
 
 /** Watches the end of a function whose framework turns errors into text for its model. */
@@ -182,6 +184,11 @@ export class Run {
 
   get isDurable(): boolean {
     return this.waits.isDurable;
+  }
+
+  /** The tool of a framework in whose step the caller runs, with no step of the program between. */
+  get tool(): ToolScope | undefined {
+    return this.step?.state === "running" ? scopeOf(this.link)?.tool : undefined;
   }
 
   /** Whether the function passes code that an earlier run has passed, and whose progress is known. */

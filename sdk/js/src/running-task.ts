@@ -153,6 +153,8 @@ export class RunningTask {
    */
   step<T>(name: string, work: StepFunction<T>, options: StepOptions = {}): Promise<StepResult<T>> {
     const run = this.#openRun();
+    const leaving = run.tool?.leave?.();
+    if (leaving) return run.forFunction(leaving.then(() => this.step(name, work, options)));
     const result = async () => {
       const plan = this.#checked("step", () => planStep("step", name, work, options));
       plan.wrapper = this.stepWrapper?.(work);
@@ -366,6 +368,8 @@ export class RunningTask {
   /** The end of the function does not wait for a form, because it contains code of the program. */
   #form<T>(name: string, form: (run: Run, scope: Scope) => Promise<T>): Promise<T> {
     const run = this.#openRun();
+    const leaving = run.tool?.leave?.();
+    if (leaving) return run.forFunction(leaving.then(() => this.#form(name, form)));
     const result = async () => this.#checked(name, () => form(run, this.#scope));
     return run.forFunction(result());
   }
@@ -570,6 +574,8 @@ export class RunningTask {
   /** Run a call of the function. */
   #call<T>(name: string, call: (run: Run) => Promise<T>): Promise<T> {
     const run = this.#openRun();
+    const leaving = name !== "progress" && run.tool?.leave?.();
+    if (leaving) return run.forFunction(leaving.then(() => this.#call(name, call)));
     const noted = async () => {
       try {
         return await this.#checked(name, () => call(run));

@@ -96,6 +96,16 @@ export interface KeyedOptions {
   replaysErrors?: boolean;
   /** The step runs a tool: see `ToolScope`. */
   isTool?: boolean;
+  /**
+   * Ends the step while its tool goes on as code of the function. The first durable call of the tool
+   * waits for this, because inside the step it could neither wait nor store a row.
+   */
+  leave?: () => Promise<void>;
+}
+
+/** The key of the `ToolScope` of this keyed step. */
+export function toolKeyOf(name: string, key?: string): string {
+  return hash(JSON.stringify([name, key])).slice(0, 16);
 }
 
 /** One call of `task.step`, as the program has written it. */
@@ -432,8 +442,9 @@ export class Step {
             stopping.abort(new Suspended());
             reject(stopping.signal.reason);
           };
-          const key = hash(JSON.stringify([name, this.plan.key])).slice(0, 16);
-          scope.tool = { key, sources: [step.source, ...step.outerSources], abandon };
+          const { key, leave } = this.plan;
+          const sources = [step.source, ...step.outerSources];
+          scope.tool = { key: toolKeyOf(name, key), sources, abandon, leave };
         }
         const traced = () => runIn(span, this.#traceParent, () => work(running));
         const call = () => this.#asCaller(() => runFunction(scope, traced));

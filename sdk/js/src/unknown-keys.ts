@@ -3,7 +3,7 @@
  * Such a key is probably a misspelled field, which a schema drops in silence. No IO.
  */
 
-import { kindOf } from "./values.js";
+import { isEqual, kindOf } from "./values.js";
 import type { Fields } from "./wire.js";
 
 const DEPTH_MAX = 16; // the output of a schema can contain itself
@@ -18,6 +18,18 @@ export interface Gap {
 /** The gaps of a value that fits this JSON Schema otherwise. */
 export function gapsIn(value: unknown, schema: Fields): Gap[] {
   return new GapFinder(schema).find(value, schema, []);
+}
+
+/** A copy of a value without the unknown keys of its gaps. */
+export function withoutUnknownKeys(value: unknown, gaps: Gap[]): unknown {
+  const copy = (part: unknown, path: Gap["path"]): unknown => {
+    if (Array.isArray(part)) return part.map((item, index) => copy(item, [...path, index]));
+    if (kindOf(part) !== "Object") return part;
+    const unknown = gaps.find((gap) => isEqual(gap.path, path))?.unknown ?? [];
+    const kept = Object.entries(part as Fields).filter(([key]) => !unknown.includes(key));
+    return Object.fromEntries(kept.map(([key, item]) => [key, copy(item, [...path, key])]));
+  };
+  return copy(value, []);
 }
 
 /** A JSON Schema with the fields of this value. */

@@ -150,6 +150,7 @@ export class AgentRun {
 
   /** The first step, whose prompt distinguishes this agent from others in the same task. Returns the messages for the model. */
   async begin(prompt: string | ModelMessage[]): Promise<ModelMessage[]> {
+    if (this.#steps.tool?.leave) await this.#steps.tool.leave(); // the agent may ask
     const first = async () => ({
       scope: newId(),
       agent: this.#agent,
@@ -393,8 +394,13 @@ export class AgentRun {
   }
 
   /** A step in which the calls of a subagent are recorded too. */
-  toolStep(name: string, key: string, work: () => Promise<unknown>): Promise<unknown> {
-    return this.#step(name, key, work, { isTool: true });
+  toolStep(
+    name: string,
+    key: string,
+    work: () => Promise<unknown>,
+    leave?: KeyedOptions["leave"],
+  ): Promise<unknown> {
+    return this.#step(name, key, work, { isTool: true, leave });
   }
 
   /** Keep the result of a call in case the turn is stopped. It must equal the message of the SDK, or it is stored twice. */
@@ -425,7 +431,7 @@ export class AgentRun {
     const name = this.#questionName(call);
     if (!this.#decisions.has(name)) {
       const question = questionAbout("approve", call);
-      const approvers = this.#approversOf(call.toolName);
+      const approvers = this.approversOf(call.toolName);
       this.#decisions.set(
         name,
         await this.task.ask(question, { name, type: "boolean", approvers }),
@@ -435,12 +441,12 @@ export class AgentRun {
   }
 
   /** A subagent without approvers of its own has those of the agent that has started it. */
-  #approversOf(toolName: string): readonly string[] | undefined {
+  approversOf(toolName: string): readonly string[] | undefined {
     const { approvers = {} } = this.options;
     if (Array.isArray(approvers)) return approvers;
     const own = Object.entries(approvers).find(([name]) => name === toolName)?.[1];
     if (own || !this.#outer) return own;
-    return this.#outer.#approversOf(toolName);
+    return this.#outer.approversOf(toolName);
   }
 
   /** Whether the caller has refused this call in an earlier run, and the present code does not ask. */

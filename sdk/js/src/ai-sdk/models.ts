@@ -5,6 +5,7 @@ import {
   gateway,
   type LanguageModel,
   type ModelMessage,
+  simulateStreamingMiddleware,
   wrapLanguageModel,
 } from "ai";
 import type { EmitTokens } from "../frameworks/output.js";
@@ -45,7 +46,7 @@ export function stepModel(given: LanguageModel, run: AgentRun): Model {
       "mq9: a model with middleware does not stream. If each `wrapGenerate` has a `wrapStream`, pass `stream: true`",
     );
   }
-  return wrapLanguageModel({
+  const recorded = wrapLanguageModel({
     model,
     middleware: {
       async wrapGenerate({ doGenerate, doStream, params }) {
@@ -74,6 +75,7 @@ export function stepModel(given: LanguageModel, run: AgentRun): Model {
       },
     },
   });
+  return wrapLanguageModel({ model: recorded, middleware: simulateStreamingMiddleware() });
 }
 
 /** The message that the SDK will make of a response, if it calls tools of the program. */

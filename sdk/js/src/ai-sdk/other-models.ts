@@ -46,7 +46,7 @@ async function withoutAgent({ execute }: Call): Promise<unknown> {
   const { requestCount } = recorder;
   const result = await execute();
   if (recorder.requestCount > requestCount) return result; // the model has a recorded `fetch`
-  const advice = "use `runAgent`, a step, or a recorded `fetch`";
+  const advice = "use `runAgent` (with `onPart` for a stream), a step, or a recorded `fetch`";
   recorder.steps.notify("model", "unrecorded", `a replay repeats a call of the AI SDK: ${advice}`);
   return result;
 }

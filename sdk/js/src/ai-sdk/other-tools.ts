@@ -9,15 +9,18 @@ import { isForWorker, Recorder } from "../frameworks/recorder.js";
 import { toStored } from "../frameworks/stored-values.js";
 import { inputJson } from "../history.js";
 import { sourcePath } from "../labels.js";
-import { lastOutput } from "../recorded/tool.js";
+import { lastOutput, withApprovers } from "../recorded/tool.js";
+import { kindOf } from "../values.js";
 import type { AgentRun } from "./agent-run.js";
-import { applyChanges, changesIn, copyOf } from "./contexts.js";
-import { failedOutcome, hasOwnSteps, isWaitInStep, type Outcome, outputIn } from "./tools.js";
+import { applyChanges, type Change, changesIn, copyOf } from "./contexts.js";
+import { failedOutcome, hasOwnSteps, type Outcome, outputIn } from "./tools.js";
 
 const SOURCE = "subagent";
 
-/** With `isUnstored`, each run calls the tool, because it waits or has a result that is no JSON. */
+/** With `isUnstored`, each run calls the tool, because it makes durable calls or has a result that is no JSON. */
 type OtherOutcome = Outcome & { isUnstored?: boolean };
+
+type OnEach = (output: unknown) => void;
 
 /**
  * Let the SDK execute a call as a step. @internal
@@ -31,16 +34,18 @@ export function executeAsStep<T>(
   tool: Tool | undefined,
   execute: () => PromiseLike<T>,
 ): PromiseLike<T> {
-  if (tool && hasOwnSteps(call.toolName, tool, run)) return execute();
+  if (tool && hasOwnSteps(call.toolName, tool, run))
+    return withApprovers(run.approversOf(call.toolName), execute);
   const own = tool?.execute;
   let isRead = false;
   const asStep: Tool["execute"] = (input, options) => {
     isRead = true;
     Reflect.set(tool as Tool, "execute", own); // the tool may call itself
-    const work = () => lastOutput(own?.call(tool, input, options));
-    return run.guard(() =>
-      showing(run, call, () => recordedOutput(run, call, options.context, work)),
-    );
+    const record = (onEach?: OnEach) => {
+      const work = async () => lastOutput(own?.call(tool, input, options), onEach);
+      return showing(run, call, () => recordedOutput(run, call, options.context, work));
+    };
+    return kindOf(own) === "AsyncGeneratorFunction" ? allOutputs(record) : record();
   };
   const isReplaced = tool && Reflect.set(tool, "execute", asStep);
   try {
@@ -49,6 +54,21 @@ export function executeAsStep<T>(
     if (isReplaced) Reflect.set(tool, "execute", own);
     if (!isRead) notifyOfRepetition(run, call, "the adapter cannot reach it");
   }
+}
+
+/** What a generator yields. If it does not run, only its stored result. */
+function allOutputs(record: (onEach: OnEach) => Promise<unknown>): ReadableStream {
+  return new ReadableStream({
+    async start(controller) {
+      let hasRun = false;
+      const result = await record((output) => {
+        hasRun = true;
+        controller.enqueue(output);
+      });
+      if (!hasRun) controller.enqueue(result);
+      controller.close();
+    },
+  });
 }
 
 async function showing(
@@ -82,36 +102,44 @@ async function recordedOutput(
     run.group,
   );
   if (!recorder.steps.unusedRecords(name, key).length) await recorder.beforeNewCall(run.group);
-  const mayWait = !recorder.steps.isInStep;
   let original: Promise<unknown> | undefined;
-  const store = async (): Promise<OtherOutcome> => {
-    const before = copyOf(context);
-    original = work();
-    const [settled] = await Promise.allSettled([original]);
-    if (settled.status === "rejected" && isWaitInStep(settled.reason) && mayWait) {
-      original = undefined;
-      return { isUnstored: true };
-    }
-    if (settled.status === "rejected" && isForWorker(settled.reason)) throw settled.reason;
-    try {
-      const outcome =
-        settled.status === "rejected"
-          ? failedOutcome(settled.reason)
-          : { output: toStored(settled.value) };
-      return { ...outcome, changes: changesIn(before, context) };
-    } catch {
-      return { isUnstored: true };
-    }
+  let onLeave: (outcome: OtherOutcome) => void;
+  const store = () =>
+    new Promise<OtherOutcome>((resolve, reject) => {
+      onLeave = resolve;
+      const before = copyOf(context);
+      original = work();
+      outcomeOf(original, () => changesIn(before, context)).then(resolve, reject);
+    });
+  const outerTool = recorder.steps.tool;
+  const leave = async () => {
+    onLeave({ isUnstored: true });
+    await stored;
+    await outerTool?.leave?.();
   };
-  const outcome = (await run.toolStep(name, key, async () => ({
-    ...(await store()),
-    mark,
-  }))) as OtherOutcome;
+  const mayLeave = !recorder.steps.isInStep || outerTool?.leave;
+  const marked = async () => ({ ...(await store()), mark });
+  const stored = run.guard(() => run.toolStep(name, key, marked, mayLeave ? leave : undefined));
+  const outcome = (await stored) as OtherOutcome;
   if (outcome.isUnstored)
-    notifyOfRepetition(run, call, "it waits, or JSON cannot represent its result");
-  if (original || outcome.isUnstored) return original ?? work();
+    notifyOfRepetition(run, call, "it makes durable calls, or JSON cannot represent its result");
+  if (original) return original;
+  if (outcome.isUnstored) return recorder.steps.repeatTool(name, key, work);
   applyChanges(context, outcome.changes ?? []);
   return outputIn(outcome);
+}
+
+/** Throws only an error for the worker. */
+async function outcomeOf(output: Promise<unknown>, changes: () => Change[]): Promise<OtherOutcome> {
+  const [settled] = await Promise.allSettled([output]);
+  const hasFailed = settled.status === "rejected";
+  if (hasFailed && isForWorker(settled.reason)) throw settled.reason;
+  try {
+    const outcome = hasFailed ? failedOutcome(settled.reason) : { output: toStored(settled.value) };
+    return { ...outcome, changes: changes() };
+  } catch {
+    return { isUnstored: true };
+  }
 }
 
 function notifyOfRepetition(run: AgentRun, { toolName }: ToolCall, reason: string): void {

@@ -1,6 +1,6 @@
 /** Runs a copy of an agent, whose models and tools are steps. The agent of the program does not change. */
 
-import { type ModelMessage, ToolLoopAgent } from "ai";
+import { type ModelMessage, type TextStreamPart, ToolLoopAgent, type ToolSet } from "ai";
 import { currentTask } from "../context.js";
 import { invalidRequest, TaskFailed } from "../errors.js";
 import { checkBudget } from "../frameworks/budget.js";
@@ -18,13 +18,21 @@ import { stepPolicy, stepTools } from "./tools.js";
 // biome-ignore lint/suspicious/noExplicitAny: the program defines the options, the tools and the output
 type AnyAgent = ToolLoopAgent<any, any, any, any>;
 type Settings = AnyAgent["settings"];
-type Generated = Awaited<ReturnType<AnyAgent["generate"]>>;
+type Generated = Pick<
+  Awaited<ReturnType<AnyAgent["generate"]>>,
+  "finalStep" | "responseMessages" | "text" | "output"
+>;
 
 export interface AgentOptions extends RunOptions {
   /** The call options, for the `callOptionsSchema` of the agent. */
   options?: unknown;
   /** Stores what a turn has changed in `toolsContext` and `runtimeContext` with the conversation, for its next turn. */
   keepContext?: boolean;
+  /**
+   * Runs `agent.stream`, and gets the parts of its `fullStream`, also in each replay. The parts of a
+   * response come once it is stored. An error that it throws does not stop the agent, but replaces its result.
+   */
+  onPart?: (part: TextStreamPart<ToolSet>) => unknown;
 }
 
 export interface AgentResult {
@@ -48,7 +56,7 @@ export function agentWorker(
     });
 }
 
-/** `agent.generate` inside the function of a worker. */
+/** `agent.generate`, or with `onPart` `agent.stream`, inside the function of a worker. */
 export async function runAgent(
   agent: AnyAgent,
   prompt: string | ModelMessage[],
@@ -79,7 +87,7 @@ async function runToEnd(
   settings: Settings,
   prompt: string | ModelMessage[],
   run: AgentRun,
-  { options, keepContext }: AgentOptions,
+  { options, keepContext, onPart }: AgentOptions,
 ): Promise<AgentResult> {
   const earlier = await run.begin(prompt);
   const contexts = { toolsContext: settings.toolsContext, runtimeContext: settings.runtimeContext };
@@ -87,8 +95,8 @@ async function runToEnd(
   if (initial) applyChanges(contexts, run.conversation.context);
   const responses: ModelMessage[] = [];
   const copy: AnyAgent = new ToolLoopAgent(stepSettings(settings, run));
-  const generate = () =>
-    copy.generate({
+  const generate = () => {
+    const call: Parameters<AnyAgent["generate"]>[0] = {
       messages: [...earlier, ...responses],
       options,
       abortSignal: run.task.run.link.signal, // unlike `task.signal`, it lets the worker keep a suspended run
@@ -96,7 +104,9 @@ async function runToEnd(
         run.callId = callId;
       },
       onStepEnd: (step) => emitOtherResults(step, run),
-    });
+    };
+    return onPart ? streamed(copy.stream(call), onPart) : copy.generate(call);
+  };
   return run.within(async () => {
     for (;;) {
       const result = await generate();
@@ -110,6 +120,32 @@ async function runToEnd(
       };
     }
   });
+}
+
+/** Pass on the parts of a stream. Returns and throws what `generate` would. */
+async function streamed(
+  starting: ReturnType<AnyAgent["stream"]>,
+  onPart: NonNullable<AgentOptions["onPart"]>,
+): Promise<Generated> {
+  const result = await starting;
+  const errors = [];
+  for await (const part of result.fullStream) {
+    if (part.type === "error") errors.push(part.error);
+    // The agent goes on in the background, so an error must not end the function before it.
+    else if (!errors.length)
+      await (async () => onPart(part))().catch((error) => errors.push(error));
+  }
+  if (errors.length) throw errors[0];
+  const [output] = await Promise.allSettled([result.output]);
+  return {
+    finalStep: await result.finalStep,
+    responseMessages: await result.responseMessages,
+    text: await result.text,
+    get output() {
+      if (output.status === "rejected") throw output.reason;
+      return output.value;
+    },
+  };
 }
 
 /** Emit the results of calls that have reached no `execute`. */
@@ -131,6 +167,7 @@ function emitOtherResults(
 /** The hooks of the program can replace the tools and the model, so the adapter changes what they return. */
 function stepSettings(settings: Settings, run: AgentRun): Settings {
   return {
+    onError() {}, // by default, a stream prints the errors that `runAgent` throws
     ...settings,
     async prepareCall(first) {
       const call = (await settings.prepareCall?.(first)) ?? first;

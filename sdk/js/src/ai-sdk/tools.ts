@@ -6,7 +6,7 @@ import { REFUSAL, type ToolCall } from "../frameworks/output.js";
 import { isForWorker } from "../frameworks/recorder.js";
 import { fromStored, toStored } from "../frameworks/stored-values.js";
 import type { Capability } from "../message.js";
-import { isRecordedTool, lastOutput } from "../recorded/tool.js";
+import { isRecordedTool, lastOutput, withApprovers } from "../recorded/tool.js";
 import { checkSealOptions } from "../sealing.js";
 import { printedJson } from "../values.js";
 import type { AgentRun } from "./agent-run.js";
@@ -117,7 +117,8 @@ async function outputOf(
   if (await run.wasRefused(call)) throw new Error(REFUSAL);
   if (tool[SUBTASK]) return kept(await askAgent(tool[SUBTASK], call, run));
   if (!tool.execute) return kept(await run.askForResult(call, tool));
-  if (hasOwnSteps(call.toolName, tool, run)) return kept(await work());
+  if (hasOwnSteps(call.toolName, tool, run))
+    return kept(await withApprovers(run.approversOf(call.toolName), work));
   let hasRun = false;
   const outcome = (await run.callTool(call, async () => {
     hasRun = true;
@@ -177,8 +178,7 @@ export function failedOutcome(failure: unknown): Outcome {
   return { error: textOf(failure) };
 }
 
-/** @internal */
-export function isWaitInStep(failure: unknown): boolean {
+function isWaitInStep(failure: unknown): boolean {
   return isForWorker(failure) && (failure as Error).message.includes("cannot be inside a step");
 }
 

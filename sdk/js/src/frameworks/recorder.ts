@@ -116,7 +116,7 @@ export class Recorder implements Supervisor {
 
   #branch(group = ""): Branch {
     const { floor, form } = this.#run;
-    const id = digest(floor, form?.path, this.steps.tool?.key, group);
+    const id = digest(floor, form?.path, this.steps.toolKey, group);
     return entryOf(this.#branches, id, () => new Branch(id));
   }
 
@@ -130,7 +130,7 @@ export class Recorder implements Supervisor {
     const branch = this.#branch(group);
     const count = branch.counts.get(line) ?? 0;
     const place = digest(branch.id, line, count);
-    const ownKey = digest(this.steps.tool?.key, group, line, content);
+    const ownKey = digest(this.steps.toolKey, group, line, content);
     this.requestCount++;
     branch.openRequests++;
     branch.isOrdered &&= branch.openRequests === 1;

@@ -1,5 +1,6 @@
 /** Makes each call of a function a step, if necessary after a person's yes. */
 
+import { newContext } from "../context.js";
 import { invalidRequest, TaskFailed } from "../errors.js";
 import { AgentOutput, questionAbout, REFUSAL, shortName } from "../frameworks/output.js";
 import { isForWorker, type Mark, Recorder } from "../frameworks/recorder.js";
@@ -12,6 +13,7 @@ import type { Fields } from "../wire.js";
 import { Callers } from "./callers.js";
 
 const wrappers = new WeakSet<object>();
+const approversOfAgent = newContext<readonly string[]>();
 
 /** The options of `tool`. */
 export interface ToolOptions {
@@ -77,6 +79,11 @@ export function isRecordedTool(work: unknown): boolean {
   return wrappers.has(work as object);
 }
 
+/** Call a tool of an adapter's agent. A recorded tool without approvers gets those of the agent. @internal */
+export function withApprovers<T>(approvers: readonly string[] | undefined, work: () => T): T {
+  return approversOfAgent.run(approvers, work);
+}
+
 interface Call extends ToolOptions {
   name: string;
   work: (...args: unknown[]) => unknown;
@@ -87,6 +94,7 @@ async function record(task: RunningTask, call: Call): Promise<unknown> {
   const { name, work, args } = call;
   const recorder = Recorder.of(task);
   const { steps } = recorder;
+  if (call.approve && steps.tool?.leave) await steps.tool.leave();
   if (call.approve && steps.isInStep) {
     const advice = "do not wrap the step or the tool around it";
     throw new TaskFailed(
@@ -103,7 +111,7 @@ async function record(task: RunningTask, call: Call): Promise<unknown> {
   output.toolCall(shown);
   // A release can add or remove an approval. An earlier no still counts, and a finished call needs no yes.
   const asks = wasAsked || (call.approve && !steps.hasStep(step.name, step.key));
-  const question = { name: questionName, approvers: call.approvers };
+  const question = { name: questionName, approvers: call.approvers ?? approversOfAgent.getStore() };
   if (asks && (await task.keyedApproval(questionAbout("approve", shown), question)) !== true) {
     output.toolDenied(shown);
     return REFUSAL;
@@ -156,9 +164,15 @@ function storedOutput(output: unknown): Pick<Outcome, "output" | "unstored"> {
 }
 
 /** A tool can be a generator, whose last value is its result. @internal */
-export async function lastOutput(result: unknown): Promise<unknown> {
+export async function lastOutput(
+  result: unknown,
+  onEach?: (output: unknown) => void,
+): Promise<unknown> {
   if (!(Symbol.asyncIterator in Object(result))) return result;
   let last: unknown;
-  for await (const each of result as AsyncIterable<unknown>) last = each;
+  for await (const each of result as AsyncIterable<unknown>) {
+    last = each;
+    onEach?.(each);
+  }
   return last;
 }
