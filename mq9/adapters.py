@@ -18,6 +18,7 @@ from mq9.client.durable.keyed_steps import (
     StepKey,
     UnusedQuestion,
     notify_of_unrecorded,
+    notify_task,
 )
 from mq9.client.durable.questions import AnswerRules, AskOptions, checked_approvers, refusal_of
 from mq9.client.durable.supervised_steps import (
@@ -75,6 +76,7 @@ __all__ = [
     "loaded_class",
     "notify_of_unrecorded",
     "notify_running_tasks",
+    "notify_task",
     "observed_call",
     "open_step",
     "parsed",

@@ -79,6 +79,19 @@ class UnusedQuestion(NamedTuple):
     answer: Any
 
 
+def notify_task(task: RunningTask, name: str, code: str, text: str) -> None:
+    """Log a notice and add it to the task, once for each name and code.
+
+    The name replaces `{name}` in the text, unless the task is sealed. Any thread can call this.
+    """
+
+    def notify() -> None:
+        run, shown = task.open_run(), "a call" if task.link.is_sealed else name
+        run.notify(Notice(stored_name(run.secret, name), code, text.replace("{name}", shown)))
+
+    _on_loop(task, notify)
+
+
 def notify_of_unrecorded(call: str, remedy: str) -> None:
     """Give the caller's task a notice, unless a step or a recorded client covers this call.
 
@@ -123,6 +136,9 @@ class KeyedSteps:
         # These keep the graphs of one task apart. New checkpoints get the last owner, and the
         # others belong to the failed calls that this one continues.
         self.owners: tuple[str, ...] = ("",)
+        self._questions: list[Call] = []  # Those among the first calls of this run.
+        self._seen_call_count = 0
+        self._is_of_function = asyncio.current_task() is task.link.function
         self._pending: set[Future[Any]] = set()  # See `store_later`.
         self._results: dict[int, Any] = {}  # By the id of a call; see `loaded_result`.
         self._answers = [
@@ -238,8 +254,10 @@ class KeyedSteps:
         return None
 
     def _stored_key(self, name: str, key: str) -> tuple[str, str]:
-        scope, json = branch_of(self._link).scope, key.encode(errors="replace")
-        return stored_name(self._run.secret, name), self._run._input_digest(scope, json)
+        """Return the name and the input that `Run.describe` gives a step, but in any thread."""
+        run, scope = self._run, branch_of(self._link).scope
+        prefix = f"{scope}\n".encode(errors="replace") if scope else b""
+        return stored_name(run.secret, name), run.digests.of(key.encode(errors="replace"), prefix)
 
     def _series_digest(self, series: str) -> str:
         """Return a series as the field `work` of a record, which no rule reads for these steps."""
@@ -301,13 +319,8 @@ class KeyedSteps:
                 self._task._live_output().add(exact_json.encode(part))
 
     def notify(self, name: str, code: str, text: str) -> None:
-        """Log a notice and add it to the task, once for each name and code.
-
-        The name replaces `{name}` in the text, unless the task is sealed. Any thread can call this.
-        """
-        text = text.replace("{name}", "a call" if self.is_sealed else name)
-        notice = Notice(stored_name(self._run.secret, name), code, text)
-        _on_loop(self._task, partial(self._run.notify, notice))
+        """See `notify_task`."""
+        notify_task(self._task, name, code, text)
 
     async def pause_for_unused(self, name: str, key: str, detail: str) -> None:
         """Pause the task if this step has finished, because the present code cannot reach it."""
@@ -317,7 +330,11 @@ class KeyedSteps:
             await self.halt()
 
     def hurry_questions(self, *, is_hurried: bool) -> None:
-        """Let the run end soon after a question, although the framework's own waits look busy."""
+        """Let the run end soon after a question, although the framework's own waits look busy.
+
+        This does nothing for an agent that runs beside others, whose work it would cut short.
+        """
+        is_hurried &= self._is_of_function
         self._run.waits.question_s_max = _HURRIED_QUESTION_S if is_hurried else QUESTION_S_MAX
 
     def make_final(self, failure: Exception) -> None:
@@ -342,10 +359,12 @@ class KeyedSteps:
 
     def last_question_position(self) -> int:
         """Return where the journal has the latest question of any run, or else 0."""
-        replay = self._run.replay
-        records = [*replay.journal.records.values(), *(each.record for each in replay.calls)]
-        questions = (each.began for each in records if each and each.began.kind == ANSWER)
-        return max((each.id for each in questions), default=0)
+        calls = self._run.replay.calls  # A snapshot empties this list.
+        unseen = calls[self._seen_call_count :] if len(calls) >= self._seen_call_count else calls
+        self._questions += (each for each in unseen if each.kind == ANSWER)
+        self._seen_call_count = len(calls)
+        asked = (each.record.began.id for each in self._questions if each.record is not None)
+        return max(self._positions.last_question, *asked, 0)
 
     async def unused_questions(self, name: str = "", *, after: int = 0) -> list[UnusedQuestion]:
         """Return all such questions behind the position `after`, or those with this name."""

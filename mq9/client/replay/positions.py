@@ -23,17 +23,17 @@ class Positions:
         self._number_for = number_for
         self._by_place: defaultdict[int, list[Record]] = defaultdict(list)
         self._by_key: dict[tuple[str, str], Record] = {}
-        self._last_question = 0
+        self.last_question = 0  # Its id.
         self._last_by_name: dict[str, int] = {}  # The id of the latest finished step.
         self._by_scope: dict[str, list[Record]] = {}
-        for record in journal.records.values():
+        for record in list(journal.records.values()):
             if not (record.is_saved or record.is_superseded):
                 self._add(record)
 
     def _add(self, record: Record) -> None:
         began = record.began
         if began.kind == ANSWER:
-            self._last_question = began.id
+            self.last_question = began.id
         if began.kind != STEP:
             return
         if record.has_succeeded:
@@ -64,7 +64,7 @@ class Positions:
 
     def is_reliable(self, record: Record, position: str, series: str) -> bool:
         """Whether the finished record at a position belongs to a call whose key has changed."""
-        if record.began.id < self._last_question:
+        if record.began.id < self.last_question:
             return True  # A person may have approved its text.
         others = [each for each in self._in_scope(position) if each is not record]
         if any(_overlap(record, each) for each in others):

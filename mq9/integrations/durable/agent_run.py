@@ -41,9 +41,11 @@ from mq9.adapters import (
     chain_of,
     consent_in,
     encode_json,
+    notify_task,
     parsed,
     public_address,
     recipient_name,
+    running_task,
     selection_of,
 )
 from mq9.errors import Mq9Error, error
@@ -126,6 +128,7 @@ class Framework(NamedTuple):
     that have finished. It raises one of `timeouts` after it has canceled a call. `live_fields` are
     the attributes of its exceptions that refer to the agent or its context, and are never stored.
     A replay ends a failed run with a `stop`, to which the framework attaches these attributes.
+    With `skips_steps`, `place` names the part of the run in which its caller is.
     """
 
     name: str
@@ -137,6 +140,7 @@ class Framework(NamedTuple):
     timeouts: tuple[type[Exception], ...] = ()
     live_fields: tuple[str, ...] = ()
     stop: type[Exception] = RuntimeError
+    place: Callable[[], str] = str
 
 
 class ModelName(NamedTuple):
@@ -283,6 +287,12 @@ def emit_text(task: RunningTask, text: str) -> None:
     """Add a text of any length to the live output. Any thread can call this."""
     for start in range(0, len(text), _PART_CHARS_MAX):
         task.emit(text[start : start + _PART_CHARS_MAX])
+
+
+def notify_of_approval(tool: str) -> None:
+    """Give a notice for an approval that an agent inside a step or a hook needs."""
+    if (task := running_task.get(None)) is not None and task.id:
+        notify_task(task, tool[:_NAME_CHARS_MAX], "not asked", _NOT_ASKED)
 
 
 def current_run() -> AgentRun | None:
@@ -541,6 +551,11 @@ class AgentRun:
             await self.save_context()
         return value["result"]
 
+    def located(self, prompt: Any) -> Any:
+        """Identify a nested agent, although a replay can skip an earlier one with its prompt."""
+        place = self._framework.place()
+        return [place, prompt] if place else prompt
+
     @asynccontextmanager
     async def nested(self, prompt: Any, agent_name: str = "") -> AsyncIterator[None]:
         """Give the calls in the block a new scope, for a nested agent that a hook runs."""
@@ -548,6 +563,7 @@ class AgentRun:
         async def new_scope(_agent: str) -> str:
             return secrets.token_hex(8)
 
+        prompt = self.located(prompt)
         with setting(
             _scope, await self.task.step(_NESTED, _step_of(agent_name, new_scope), prompt)
         ):
@@ -847,7 +863,7 @@ class AgentRun:
         name = self._question_name("approve", call, scope)
         if name not in self._decisions:
             if self.task.id and not self.steps.can_store:  # The step can catch the error below.
-                self.on_not_asked(call.name)
+                notify_of_approval(call.name)
             described = call._replace(arguments=call.arguments or details)
             with self._watched():
                 self._decisions[name] = await self.task.ask(
@@ -857,10 +873,6 @@ class AgentRun:
                     approvers=self.approvers.of([call.name]),
                 )
         return self._decisions[name]
-
-    def on_not_asked(self, tool: str) -> None:
-        """Give a notice for an approval that an agent inside a step needs."""
-        self.steps.notify(tool[:_NAME_CHARS_MAX], "not asked", _NOT_ASKED)
 
     def has_decision(self, call: ToolCall) -> bool:
         """Whether the caller has approved or refused this call."""

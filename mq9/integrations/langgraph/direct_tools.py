@@ -66,6 +66,11 @@ def place_in(node: str) -> str:
     return place if place and tool_node == node else node
 
 
+def current_place() -> str:
+    """Return `place_in` the caller's node, which is empty outside nodes."""
+    return place_in(ensure_config()["metadata"].get(NODE, ""))
+
+
 @dataclasses.dataclass
 class _Entry:
     """The calls that a node or a tool has made since it began."""

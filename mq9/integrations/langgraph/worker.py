@@ -45,7 +45,7 @@ from mq9.integrations.langgraph.conversation import (
     upgrade,
     without_lone_prompt,
 )
-from mq9.integrations.langgraph.direct_tools import current_tools, wrap_tools
+from mq9.integrations.langgraph.direct_tools import current_place, current_tools, wrap_tools
 from mq9.integrations.langgraph.effects import Effects, open_effects
 from mq9.integrations.langgraph.graph_calls import GraphCall, Lineage, graph_call
 from mq9.integrations.langgraph.guardrails import can_refuse_text
@@ -151,7 +151,11 @@ def _worker(
         else BaseCheckpointSaver
     ).serde
     framework = Framework(
-        "langgraph", _final_errors(), skips_steps=True, upgrade=partial(upgrade, serde)
+        "langgraph",
+        _final_errors(),
+        skips_steps=True,
+        upgrade=partial(upgrade, serde),
+        place=current_place,
     )
     holds_text = own.get("hold_text", can_refuse_text(graph))
     given = WorkerContext(others.get("context"), "context", is_kept=own.get("keep_context", False))

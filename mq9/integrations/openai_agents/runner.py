@@ -31,7 +31,7 @@ from agents.tool_context import ToolContext
 from pydantic_core import to_jsonable_python
 
 from mq9 import TaskFailed
-from mq9.adapters import notify_of_unrecorded, running_loop
+from mq9.adapters import notify_of_unrecorded, open_step, running_loop, running_task
 from mq9.errors import error
 from mq9.integrations.agent_output import AgentOutput
 from mq9.integrations.durable.agent_run import (
@@ -39,6 +39,7 @@ from mq9.integrations.durable.agent_run import (
     Framework,
     ToolCall,
     current_run,
+    notify_of_approval,
     open_run,
     prompt_of,
     split_options,
@@ -63,7 +64,6 @@ _FRAMEWORK: Final = Framework(
     stop=AgentsException,
 )
 _SESSION: Final = "a session of the SDK would get each message again in each run: submit with `session` and `context`"
-_UNRECORDED: Final = "a run of the OpenAI Agents SDK", "use `run_agent` or `run_agent_streamed`"
 _copies: Final[ContextVar[Copies | None]] = ContextVar("copies", default=None)
 
 _Start = Callable[..., Awaitable[RunResult]]  # It has the parameters of `Runner.run`.
@@ -299,10 +299,10 @@ class _NestedRunner(AgentRunner):
     async def run(self, starting_agent: Agent[Any], input: Any, **options: Any) -> RunResult:  # noqa: A002  # as in the SDK
         copies = _copies_for(starting_agent, options)
         if copies is None:
-            try:
-                return await self._inner.run(starting_agent, input, **options)
-            finally:
-                _notify_unless_own(starting_agent, options)
+            result = await self._inner.run(starting_agent, input, **options)
+            if not _is_own(starting_agent, options):
+                _on_unrecorded(result)
+            return result
         agent, can_store = copies.of(starting_agent), copies.run.steps.can_store
         is_tool = isinstance(options.get("context"), ToolContext)  # of `as_tool`
         with _running(
@@ -314,16 +314,15 @@ class _NestedRunner(AgentRunner):
             async with copies.run.nested(prompt, agent.name) if can_store else nullcontext():
                 with _scope_inside_step(copies, agent, prompt, options):
                     result = await self._inner.run(agent, input, **options)
-        _notify_of_approvals(copies, result)
+        _notify_of_approvals(result)
         return result
 
     def run_sync(self, starting_agent: Agent[Any], input: Any, **options: Any) -> RunResult:  # noqa: A002  # as in the SDK
         run = current_run()
         if run is None or running_loop() is not None or run.task.link.has_ended:
-            try:
-                return self._inner.run_sync(starting_agent, input, **options)
-            finally:
-                notify_of_unrecorded(*_UNRECORDED)
+            result = self._inner.run_sync(starting_agent, input, **options)
+            _on_unrecorded(result)
+            return result
         return asyncio.run_coroutine_threadsafe(
             self.run(starting_agent, input, **options), run.steps.loop
         ).result()
@@ -337,7 +336,8 @@ class _NestedRunner(AgentRunner):
         copies = _copies_for(starting_agent, options)
         if copies is None:
             result = self._inner.run_streamed(starting_agent, input, **options)
-            _after(result, partial(_notify_unless_own, starting_agent, options))
+            if not _is_own(starting_agent, options):
+                _after(result, _on_unrecorded)
             return result
         agent, prompt = copies.of(starting_agent), input if isinstance(input, str | list) else ""
         is_tool = isinstance(options.get("context"), ToolContext)  # of `as_tool`
@@ -347,13 +347,13 @@ class _NestedRunner(AgentRunner):
         ):
             result = self._inner.run_streamed(agent, input, **options)
         if not is_tool:
-            _after(result, partial(_notify_of_approvals, copies, result))
+            _after(result, _notify_of_approvals)
         return result
 
 
-def _after(result: RunResultStreaming, function: Callable[[], None]) -> None:
+def _after(result: RunResultStreaming, function: Callable[[RunResultStreaming], None]) -> None:
     if result.run_loop_task is not None:
-        result.run_loop_task.add_done_callback(lambda _: function())
+        result.run_loop_task.add_done_callback(lambda _: function(result))
 
 
 def _scope_inside_step(
@@ -364,10 +364,10 @@ def _scope_inside_step(
     return copies.run.inside_step(prompt, agent.name, _context_in(options))
 
 
-def _notify_of_approvals(copies: Copies, result: RunResult | RunResultStreaming) -> None:
+def _notify_of_approvals(result: RunResult | RunResultStreaming) -> None:
     """The SDK ends a nested run without an error, and its caller may not look for approvals."""
     for item in result.interruptions:
-        copies.run.on_not_asked(item.name or "")
+        notify_of_approval(item.name or "")
 
 
 def _is_own(agent: Agent[Any], options: dict[str, Any]) -> bool:
@@ -377,9 +377,13 @@ def _is_own(agent: Agent[Any], options: dict[str, Any]) -> bool:
     return copies is not None and is_copy and copies.has_config(options.get("run_config"))
 
 
-def _notify_unless_own(agent: Agent[Any], options: dict[str, Any]) -> None:
-    if not _is_own(agent, options):
-        notify_of_unrecorded(*_UNRECORDED)
+def _on_unrecorded(result: RunResult | RunResultStreaming) -> None:
+    notify_of_unrecorded(
+        "a run of the OpenAI Agents SDK", "use `run_agent` or `run_agent_streamed`"
+    )
+    task = running_task.get(None)
+    if task is not None and open_step(task) is not None:
+        _notify_of_approvals(result)
 
 
 def _copies_for(agent: Agent[Any], options: dict[str, Any]) -> Copies | None:

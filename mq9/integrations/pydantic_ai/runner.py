@@ -301,7 +301,7 @@ def _include_nested_calls() -> None:
         if run.is_inside_step:
             return _run_inside_step(run, iterate, agent, user_prompt, options)
         if run.steps.can_store:
-            return _run_of_hook(iterate, agent, user_prompt, options)
+            return _run_of_hook(run, iterate, agent, user_prompt, options)
         options["capabilities"] = [*(options.get("capabilities") or ()), CountedModels(run)]
         return iterate(agent, user_prompt, **options)
 
@@ -320,12 +320,12 @@ def _enclosing_run() -> AgentRun | None:
 
 @asynccontextmanager
 async def _run_of_hook(
-    iterate: Callable[..., Any], agent: Any, prompt: Any, options: dict[str, Any]
+    outer: AgentRun, iterate: Callable[..., Any], agent: Any, prompt: Any, options: dict[str, Any]
 ) -> AsyncIterator[Any]:
     async with open_run(
         _FRAMEWORK,
         agent.name or "",
-        prompt,
+        outer.located(prompt),
         {"name": "nested agent"},
         description=_description_of(agent),
     ) as run:

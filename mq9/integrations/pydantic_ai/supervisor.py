@@ -40,7 +40,7 @@ from pydantic_core import to_jsonable_python
 from mq9 import TaskFailed
 from mq9.adapters import passive_packages
 from mq9.integrations.agent_output import AgentOutput
-from mq9.integrations.durable.agent_run import REFUSAL, AgentRun, ToolCall
+from mq9.integrations.durable.agent_run import REFUSAL, AgentRun, ToolCall, notify_of_approval
 from mq9.integrations.pydantic_ai.durability import (
     APPROVED,
     Execution,
@@ -128,12 +128,16 @@ class Supervisor(AbstractCapability[Any]):
         for variant in ("", APPROVED):
             await self.run.check_finished(call, variant=variant)
 
+    async def _check_unknown_tools(
+        self, ctx: RunContext[Any], node: CallToolsNode[Any, Any]
+    ) -> None:
+        for part in node.model_response.tool_calls:
+            if not (_offers(ctx, part.tool_name) or _declares(ctx, part.tool_name)):
+                await self._check_finished(tool_call(part))
+
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
-        if isinstance(node, CallToolsNode) and ctx.tool_manager is not None:
-            offered = ctx.tool_manager.tools or {}
-            for part in node.model_response.tool_calls:
-                if not (part.tool_name in offered or _declares(ctx, part.tool_name)):
-                    await self._check_finished(tool_call(part))
+        if isinstance(node, CallToolsNode):
+            await self._check_unknown_tools(ctx, node)
         if (
             isinstance(node, CallToolsNode)
             and self.output is not None
@@ -171,8 +175,9 @@ class Supervisor(AbstractCapability[Any]):
             # After the end of the agent, an unused question can be one of the task's function.
             await self.run.check_dropped(call, may_have_asked=continues)
             if continues and self._has_result(call):
-                is_offered = ctx.tool_manager and call.name in (ctx.tool_manager.tools or {})
-                if is_offered and not has_hooks(ctx.root_capability, *_VALIDATION_HOOKS):
+                if _offers(ctx, call.name) and not has_hooks(
+                    ctx.root_capability, *_VALIDATION_HOOKS
+                ):
                     await self._check_finished(call)  # Its parameters have changed.
                 raise TaskFailed(
                     f"the tool {call.name} has run in this task, but the replay does not offer it or rejects its arguments: "
@@ -356,7 +361,7 @@ class Supervisor(AbstractCapability[Any]):
         if self.output is None:
             if not has_hooks(ctx.root_capability, "handle_deferred_tool_calls"):
                 for part in requests.approvals:
-                    self.run.on_not_asked(part.tool_name)
+                    notify_of_approval(part.tool_name)
             return None
         # A long run that holds nothing waits in memory, and needs no replay.
         packages = () if _holds_resources(ctx) else ("pydantic_ai", "pydantic_graph", "anyio")
@@ -412,6 +417,10 @@ def _toolsets_of(ctx: RunContext[Any]) -> list[AbstractToolset[Any]]:
     if ctx.tool_manager is not None:
         ctx.tool_manager.toolset.apply(leaves.append)
     return leaves
+
+
+def _offers(ctx: RunContext[Any], tool: str) -> bool:
+    return ctx.tool_manager is None or tool in (ctx.tool_manager.tools or {})
 
 
 def _declares(ctx: RunContext[Any], tool: str) -> bool:

@@ -16,6 +16,7 @@ from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage, AIMessageChunk
 from langchain_core.outputs import ChatGeneration, ChatGenerationChunk, ChatResult
 from langchain_core.tools import tool
+from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
@@ -111,7 +112,8 @@ async def test_tool_that_cannot_be_a_step_runs_again(
         if way == "interrupt":
             return interrupt(text, response_schema=str)
         if way == "sleep":
-            await mq9.current_task().sleep(text, 0)
+            task = mq9.current_task()
+            await task.sleep(text, 0)
             return text.upper()
         return iter([text.upper()]) if way == "object" else [text.upper(), results.append(0)]
 
@@ -285,6 +287,27 @@ async def test_agent_in_a_tool_refunds_once(pair: Any, streams: bool, prompt: An
     assert "tool refund" in [each.name for each in outcome.steps]
 
 
+@pytest.mark.parametrize("framework", ["pydantic", "openai"])
+async def test_agent_in_each_of_two_nodes_has_its_own_calls(framework: str) -> None:
+    texts, stop = [], stopping(2)
+
+    async def node(_: Any) -> None:
+        if framework == "openai":
+            result = await agents.Runner.run(agents.Agent("a", model=Cashier()), "Check")
+            texts.append(result.final_output)
+        else:
+            agent = pydantic_ai.Agent(
+                calling("look"), tools=[pydantic_ai.Tool(lambda: 1, name="look")]
+            )
+            texts.append((await agent.run("Check")).output)
+        stop()
+
+    builder = StateGraph(MessagesState).add_sequence([("first", node), ("second", node)])
+    outcome = await simulate(graph_worker(builder.add_edge(START, "first").compile()), "go")
+    assert outcome.state == "completed", outcome.reason
+    assert texts[0] != texts[1] == texts[2]
+
+
 async def test_subagent_keeps_a_result_without_json(caplog: pytest.LogCaptureFixture) -> None:
     def pay(_: Ledger) -> Any:
         return pydantic_ai.ToolReturn("paid", metadata=object())
@@ -297,7 +320,18 @@ async def test_subagent_keeps_a_result_without_json(caplog: pytest.LogCaptureFix
     assert "tool refund cannot be stored" in notices(caplog)
 
 
-@pytest.mark.parametrize("pair", [pydantic_pair, openai_pair])
+async def plain_run_in_step(pay: Any, *_: Any, **__: Any) -> None:
+    refund = agents.function_tool(lambda: pay(7), name_override="refund", needs_approval=True)
+
+    async def run() -> None:
+        await agents.Runner.run(
+            agents.Agent("a", model=Cashier(call("refund")), tools=[refund]), ""
+        )
+
+    await mq9.current_task().step("whole", run)
+
+
+@pytest.mark.parametrize("pair", [pydantic_pair, openai_pair, plain_run_in_step])
 async def test_approval_in_a_step_is_named(pair: Any, caplog: pytest.LogCaptureFixture) -> None:
     paid: list[Any] = []
 
