@@ -179,8 +179,8 @@ def decode(value: Any, task_id: str) -> Event | None:
 
 def caller_accepts_text(fields: dict[str, Any]) -> bool:
     """Return `accepts_text` for the first message in a reply of TASK.GET, or True without one."""
-    first = next((each["message"] for each in fields["events"] if "message" in each), {})
-    return _NO_TEXT not in (first.get("headers") or {})
+    messages = [each["message"] for each in fields["events"] if "message" in each]
+    return not messages or _NO_TEXT not in (messages[0].get("headers") or {})
 
 
 def read_task(task_id: str, fields: dict[str, Any], *, with_text: bool | None = None) -> Task:

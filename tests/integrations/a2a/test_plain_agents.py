@@ -182,7 +182,7 @@ class Collector:
         (("application/json",), False),
     ],
 )
-async def test_structured_result_is_also_text_for_callers_that_accept_it(client, modes, has_text):
+async def test_structured_result_is_also_text_if_accepted(client, modes, has_text):
     async def forecast(city: str) -> dict[str, Any]:
         return {"city": city, "degrees": 21}
 
@@ -250,7 +250,7 @@ async def test_new_attempt_replaces_the_output_of_the_previous_one(client):
 
 
 @pytest.mark.parametrize(("modes", "texts"), [((), ["a", "b"]), (("application/json",), ["b"])])
-async def test_last_output_precedes_the_result_if_the_caller_accepts_text(client, modes, texts):
+async def test_last_output_precedes_the_result_if_text_is_accepted(client, modes, texts):
     async def write(_: str, task: mq9.RunningTask) -> str:
         task.emit("a")
         return "b"

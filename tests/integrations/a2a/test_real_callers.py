@@ -105,8 +105,8 @@ async def test_two_turns_a_question_a_structured_result_and_a_stream(
 
 
 async def test_manuals_line_for_adk_waits_for_a_slow_agent(server: ServerProcess, tmp_path: Path):
-    async def think(_: str) -> str:
-        await asyncio.sleep(THINKING_S)
+    async def think(_: str, task: mq9.RunningTask) -> str:
+        await task.sleep("think", THINKING_S)
         return "I have thought."
 
     (line,) = re.findall(r"`(McpToolset\(.*)`", (ROOT / "docs/connect/mcp.md").read_text())
