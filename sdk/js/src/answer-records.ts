@@ -4,6 +4,11 @@ import { type Fields, header } from "./wire.js";
 
 /** The header in which an answer has its record. @internal */
 export const ANSWERED = "mq9-answered";
+/**
+ * The key of the record in the value of an answer's row. Callers of release 0.10 show the whole
+ * value if it has an unknown key. They know this one, and ignore it for answers. @internal
+ */
+export const RECORD_KEY = "types";
 /** The header with the claim of a backend. @internal */
 export const ON_BEHALF_OF = "mq9-on-behalf-of";
 /** The fields of a TASK.GET whose reply has `answers` only if all brokers keep such records. @internal */

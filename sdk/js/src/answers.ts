@@ -6,6 +6,7 @@
  * answer, and has ignored a rejected one.
  */
 
+import { RECORD_KEY } from "./answer-records.js";
 import { editionHas, FALSE_REFUSALS } from "./editions.js";
 import { resultIn, valueWith } from "./history.js";
 import { consentIn, onlyTests, usesAsText } from "./inspection/approvals.js";
@@ -51,7 +52,7 @@ export class AnswerRules {
     if (value.default) return undefined;
     const { type, choices, schema, approvers } = this.options;
     if (value.fits === false) return this.#expectation;
-    if (approvers && isUnread && !value.answered) return WITHOUT_RECORD;
+    if (approvers && isUnread && !value[RECORD_KEY]) return WITHOUT_RECORD;
     const answer = resultIn(value);
     let isFitting: boolean;
     // An earlier run has accepted it. No row depends on it, so if it cannot become a value of the

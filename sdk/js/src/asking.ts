@@ -4,7 +4,7 @@
  * snapshots.ts says how the answer reaches the next run, and answers.ts whether it fits.
  */
 
-import { ANSWERS_PROBE, answeredFrom } from "./answer-records.js";
+import { ANSWERS_PROBE, answeredFrom, RECORD_KEY } from "./answer-records.js";
 import { AnswerRules, validatedAnswer } from "./answers.js";
 import { RetryLater, TaskFailed } from "./errors.js";
 import { checkName, inputJson, resultIn } from "./history.js";
@@ -77,7 +77,7 @@ export async function ask(
       let { answer } = converted;
       if (schema && !value.default)
         answer = await run.outputOrPause(call, validatedAnswer(schema, answer));
-      run.answers.add(options.name, answeredFrom({ ...value.answered, default: value.default }));
+      run.answers.add(options.name, answeredFrom({ ...value[RECORD_KEY], default: value.default }));
       return answer;
     }
     described = repetitionOf(run, call);

@@ -10,7 +10,7 @@
  * A durable run moves the answers into rows. Clients of earlier releases know only the first three fields.
  */
 
-import { recordIn } from "./answer-records.js";
+import { RECORD_KEY, recordIn } from "./answer-records.js";
 import { notSealed } from "./errors.js";
 import { digestOf, inputJson, storedName, valueWith } from "./history.js";
 import type { Message } from "./message.js";
@@ -201,7 +201,7 @@ function marksOf(
     saved: isSaved || (isSaving && Boolean(stored)) || undefined,
     unread: isUnread || undefined,
     unfit: row.value?.fits === false || undefined,
-    answered: row.value?.answered,
+    answered: row.value?.[RECORD_KEY],
     refusal: row.value ? undefined : refusal,
   };
 }
@@ -273,7 +273,7 @@ async function addAnswer({ current, seal, signal }: TaskLink, asked: Asked): Pro
   asked.row.value = {
     ...valueWith(answer, "answer"),
     default: isDefault ? true : undefined,
-    answered: recordIn(current.headers),
+    [RECORD_KEY]: recordIn(current.headers),
   };
   asked.untilMs = 0;
   asked.isUnread = true;
@@ -302,7 +302,7 @@ function questionsIn(record: Fields, secret: string): Asked[] {
         bytes: remark === BASE64 || undefined,
         default: remark === DEFAULT || undefined,
         fits: unfit ? false : undefined,
-        answered,
+        [RECORD_KEY]: answered,
       };
     // Earlier releases have no mark `unread`. Their durable runs have moved each judged answer
     // into a row, and a rejected answer is followed by the same question.

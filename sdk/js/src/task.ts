@@ -1,6 +1,12 @@
 /** A task as its caller sees it: the caller can disconnect, and any client can continue with the id of the task. */
 
-import { ANSWERS_PROBE, type Answered, answeredFrom, ON_BEHALF_OF } from "./answer-records.js";
+import {
+  ANSWERS_PROBE,
+  type Answered,
+  answeredFrom,
+  ON_BEHALF_OF,
+  RECORD_KEY,
+} from "./answer-records.js";
 import type { CommandClient, CommandOptions } from "./commands.js";
 import {
   type Content,
@@ -79,7 +85,7 @@ const VALUE_FIELDS = [
   ..."result bytes parts default id node reason state candidates exception nested_keys base $sealed".split(
     " ",
   ),
-  ..."types fits unfit answered class subclasses".split(" "),
+  ..."types fits unfit class subclasses".split(" "),
 ];
 const BASE64 = /^[A-Za-z0-9+/]*={0,2}$/;
 // With its generation. The zeros mark a question beside another wait.
@@ -1085,7 +1091,7 @@ function storedStep(item: Fields): StoredStep {
     error,
     ...times,
     ...usageIn(item),
-    ...(kind === "answer" && value?.answered && { answered: answeredFrom(value.answered) }),
+    ...(kind === "answer" && value?.[RECORD_KEY] && { answered: answeredFrom(value[RECORD_KEY]) }),
     result: isReadable ? resultIn(value) : value,
   };
 }
