@@ -265,3 +265,16 @@ for (const items of FORMATS) {
   assert.deepEqual(read(items), [true, ["Hé"], { model: "m", inputTokens: 9, outputTokens: 2 }]);
   assert.equal(read(items.slice(0, -1))[0], false);
 }
+
+// A request after a new tool call does not get the response of a parallel agent at its place.
+{
+  const { ask } = provider();
+  let runs = 0;
+  const work = async (_, task) => {
+    await ask("first");
+    if (!runs++) await ask("parallel").then(() => replay(task));
+    await book("room");
+    return ask("second");
+  };
+  assert.match((await simulate(work, "go")).result, /^second/);
+}

@@ -70,6 +70,8 @@ class Branch {
   openRequests = 0;
   /** A request has got no record in this run. */
   hasNewResponse = false;
+  /** No earlier run has come past such a call, so a record at a later place is a parallel agent's. */
+  hasNewTool = false;
   /** Those since the latest success. */
   setbacks: Setback[] = [];
   readonly counts = new Map<string, number>();
@@ -155,7 +157,7 @@ export class Recorder implements Supervisor {
   }
 
   async #keyAt(place: string, branch: Branch): Promise<string | undefined> {
-    if (!branch.isOrdered) return undefined;
+    if (!branch.isOrdered || branch.hasNewTool) return undefined;
     const { requestsByPlace } = await this.#loadEarlier();
     const found = requestsByPlace.get(place)?.find(({ record }) => !record.isClaimed);
     // Another request may have begun meanwhile.
@@ -193,6 +195,7 @@ export class Recorder implements Supervisor {
         await run.waits.work(() => pause(SETTLE_MS));
       if (!record.isClaimed) await this.steps.pauseFor(record, ADVICE);
     }
+    branch.hasNewTool = true;
   }
 
   /** Whether an earlier run has asked about a tool call under this name, and this run has not. */
