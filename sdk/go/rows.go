@@ -75,8 +75,11 @@ type rowValue struct {
 
 	Subclasses json.RawMessage `json:"subclasses,omitempty"` // of a step: see isLost
 	Fits       *bool           `json:"fits,omitempty"`       // of an answer: see asking.go
-	Answered   json.RawMessage `json:"answered,omitempty"`   // of an answer: see answers.go
 	Item       json.RawMessage `json:"item,omitempty"`       // of the failure of a fan-out
+
+	// Answered is the record of an answer. A caller of release 0.10 shows the whole value as the step's
+	// result if it has an unknown key. It knows this one, and ignores it in an answer.
+	Answered json.RawMessage `json:"class,omitempty"`
 
 	Candidates []RoutingCandidate `json:"candidates,omitempty"` // of a subtask with an empty ID: no agent fits
 

@@ -15,7 +15,9 @@ use crate::wire::text;
 
 pub(crate) const ANSWERED_HEADER: &str = "mq9-answered";
 pub(crate) const ON_BEHALF_OF_HEADER: &str = "mq9-on-behalf-of";
-pub(crate) const ANSWERED: &str = "answered"; // in the value of a row, and in the marks of a snapshot
+/// The key of the record in the value of a row. A caller of release 0.10 shows the whole value as the
+/// step's result if it has an unknown key. It knows this one, and ignores it in an answer.
+pub(crate) const RECORD_KEY: &str = "class";
 const UPGRADE_DELAY: Duration = Duration::from_secs(30); // An upgraded cluster gets its questions within this time.
 
 /// What the broker has recorded about an answer.
@@ -44,7 +46,7 @@ impl Answered {
 
     /// The record in the value of an answer's row.
     pub(crate) fn in_value(value: &Value) -> Self {
-        let mut record = Self::from_record(&value[ANSWERED]);
+        let mut record = Self::from_record(&value[RECORD_KEY]);
         record.is_default |= value["default"] == true;
         record
     }

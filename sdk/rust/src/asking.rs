@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::sleep;
 
-use crate::answers::{ANSWERED, Answered};
+use crate::answers::{Answered, RECORD_KEY};
 use crate::arguments::argument_digests;
 use crate::calls::{Execution, Outcome};
 use crate::errors::Error;
@@ -171,7 +171,7 @@ fn is_accepted(answer: &Asked, rules: &Rules, kind: AnswerType) -> bool {
 /// Why a new answer does not count. A default is never judged, because its question would reopen
 /// for ever.
 fn refusal(value: &Value, rules: &Rules, kind: AnswerType) -> Option<String> {
-    if rules.0.get("approvers").is_some() && value.get(ANSWERED).is_none() {
+    if rules.0.get("approvers").is_some() && value.get(RECORD_KEY).is_none() {
         return Some(
             "the broker has not compared the sender of the answer with the approvers".into(),
         );

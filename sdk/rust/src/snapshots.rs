@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::answers::{ANSWERED, ANSWERED_HEADER};
+use crate::answers::{ANSWERED_HEADER, RECORD_KEY};
 use crate::context::take_context;
 use crate::errors::Error;
 use crate::message::Message;
@@ -122,7 +122,7 @@ impl Snapshot {
                 "ref": (row.reference != position).then_some(row.reference), "until_ms": asked.until_ms, "call": asked.call,
                 "saved": asked.is_saved || (is_saving && asked.is_used),
                 "unread": asked.is_unread && !row.value.is_null(), "unfit": asked.is_unfit,
-                ANSWERED: row.value[ANSWERED],
+                "answered": row.value[RECORD_KEY],
             }))
         };
         let marks = Vec::from_iter((1..).zip(&kept).map(marks_of));
@@ -254,7 +254,7 @@ pub(crate) async fn load_snapshot(link: &Link) -> Result<Snapshot, Error> {
             }
             let record = header(&current.headers, ANSWERED_HEADER);
             if let Some(record) = record.and_then(|record| serde_json::from_str(record).ok()) {
-                last.row.value[ANSWERED] = record;
+                last.row.value[RECORD_KEY] = record;
             }
             questions.push(Asked {
                 until_ms: 0,
@@ -290,7 +290,7 @@ fn questions_in(record: &Value, secret: &str) -> Vec<Asked> {
         row.reference = marks["ref"].as_i64().unwrap_or(index as i64 + 1);
         if let Some(answer) = entry.get(1) {
             row.value = without_empty(
-                json!({"bytes": entry[2] == BASE64, "default": entry[2] == DEFAULT, ANSWERED: marks[ANSWERED]}),
+                json!({"bytes": entry[2] == BASE64, "default": entry[2] == DEFAULT, RECORD_KEY: marks["answered"]}),
             );
             row.value["result"] = answer.clone();
         }

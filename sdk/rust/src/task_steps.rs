@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::answers::{ANSWERED, Answered};
+use crate::answers::{Answered, RECORD_KEY};
 use crate::client::Client;
 use crate::errors::Error;
 use crate::message::Json;
@@ -18,8 +18,7 @@ use crate::times::optional_time_ms;
 use crate::wire::{integer, list, text, time_ms};
 
 // See docs/design/replay.md#journal.
-const VALUE_FIELDS: [&str; 19] = [
-    ANSWERED,
+const VALUE_FIELDS: [&str; 18] = [
     "exception",
     "nested_keys",
     "node",
@@ -94,7 +93,7 @@ impl StoredStep {
             duration: Duration::from_millis(integer(&fields["duration_ms"]).unsigned_abs()),
             due: optional_time_ms(&fields["due_ms"]),
             error: text(&fields["error"]),
-            answered: (fields["kind"] == ANSWER && value.get(ANSWERED).is_some())
+            answered: (fields["kind"] == ANSWER && value.get(RECORD_KEY).is_some())
                 .then(|| Answered::in_value(&value)),
             result: Json::plain(if is_of_client {
                 result_in(value).into_json()
