@@ -43,7 +43,12 @@ impl RunningTask {
             return Ok(*file.downcast().expect("the input is a `File`"));
         }
         let message = self.link().own_call(self.message.loaded().await)?;
-        message.value().map_err(|misfit| {
+        let input = message.value().or_else(|misfit| {
+            // Bytes that happen to be UTF-8 look like text.
+            let bytes: Box<dyn Any> = Box::new(message.content()?.to_vec());
+            bytes.downcast().map(|bytes| *bytes).map_err(|_| misfit)
+        });
+        input.map_err(|misfit| {
             let failure = Error::task_failed(format!("invalid input: {}", misfit.text()));
             self.scope().run.state().children.misfit = Some(failure.to_string());
             failure

@@ -6,6 +6,7 @@
 
 use std::any::type_name;
 use std::cell::RefCell;
+use std::collections::HashMap;
 use std::fmt::{self, Display};
 use std::iter::Enumerate;
 use std::ptr;
@@ -20,7 +21,7 @@ use serde::{Deserializer, forward_to_deserialize_any};
 use serde_json::{Map, Value, map};
 
 use crate::long_numbers::{self, digits_of, must_be_exact, significant_digits};
-use crate::spellings::Gap;
+use crate::spellings::{Gap, hidden_gaps};
 
 const FLOAT_CHARS_MAX: usize = 7; // an `f32` keeps every integer of this length
 
@@ -35,34 +36,55 @@ pub(crate) fn from_value<T: DeserializeOwned>(value: &Value) -> Result<T, Misfit
 
 /// Like `from_value`. It also returns the objects that lack a field beside an unknown key.
 pub(crate) fn read<T: DeserializeOwned>(value: &Value) -> (Result<T, Misfit>, Vec<Gap<'_>>) {
-    read_with(value, None)
+    let (result, mut seen) = read_with(value, HashMap::new());
+    if result.is_ok() {
+        seen.gaps.extend(hidden_gaps::<T>(value, &seen.opaque));
+    }
+    (result, seen.gaps)
 }
 
-/// Whether an object in a value has filled the field with this name, under an alias.
-pub(crate) fn is_filled<T: DeserializeOwned>(
-    value: &Value,
-    object: &Map<String, Value>,
-    name: &'static str,
-) -> bool {
-    let (result, _) = read_with::<T>(value, Some((object, name)));
-    result.is_err_and(|misfit| misfit.is_duplicate)
+/// A further entry of one object, which the reader adds at its end.
+#[derive(Clone, Copy)]
+pub(crate) struct AddedEntry<'a> {
+    pub object: &'a Map<String, Value>,
+    pub key: &'a str,
+    pub value: &'a Value,
 }
 
-/// A further key for one object, which the reader adds at its end.
-type AddedKey<'a> = Option<(&'a Map<String, Value>, &'static str)>;
+/// The first field that these entries fill a second time. Only so does serde show which keys it uses.
+pub(crate) fn duplicate_with<'a, T: DeserializeOwned>(
+    value: &'a Value,
+    entries: impl IntoIterator<Item = AddedEntry<'a>>,
+) -> Option<&'static str> {
+    let mut added = AddedEntries::new();
+    for entry in entries {
+        added
+            .entry(ptr::from_ref(entry.object))
+            .or_default()
+            .push(entry);
+    }
+    read_with::<T>(value, added).0.err()?.duplicate
+}
+
+/// By the address of their object.
+type AddedEntries<'a> = HashMap<*const Map<String, Value>, Vec<AddedEntry<'a>>>;
 
 fn read_with<'a, T: DeserializeOwned>(
     value: &'a Value,
-    added_key: AddedKey<'a>,
-) -> (Result<T, Misfit>, Vec<Gap<'a>>) {
+    added: AddedEntries<'a>,
+) -> (Result<T, Misfit>, Seen<'a>) {
     // A visitor can be used only once, so each type that refuses a zone costs another pass.
     let mut pass = Pass {
-        added_key,
+        added,
         ..Pass::default()
     };
     loop {
-        let result = T::deserialize(Reader { value, pass: &pass });
-        match (result, pass.gaps.take()) {
+        let result = T::deserialize(Reader {
+            value,
+            pass: &pass,
+            is_added: false,
+        });
+        match (result, pass.seen.take()) {
             (
                 Err(Misfit {
                     refuses_zone: Some(visitor),
@@ -100,7 +122,7 @@ pub(crate) struct Misfit {
     reason: String,
     place: String,
     refuses_zone: Option<&'static str>, // the type of the visitor
-    is_duplicate: bool,
+    duplicate: Option<&'static str>,    // the field that has come twice
 }
 
 impl Misfit {
@@ -131,13 +153,13 @@ impl de::Error for Misfit {
             reason: reason.to_string(),
             place: String::new(),
             refuses_zone: None,
-            is_duplicate: false,
+            duplicate: None,
         }
     }
 
     fn duplicate_field(field: &'static str) -> Self {
         Self {
-            is_duplicate: true,
+            duplicate: Some(field),
             ..Self::custom(format_args!("duplicate field `{field}`"))
         }
     }
@@ -147,14 +169,23 @@ impl de::Error for Misfit {
 #[derive(Default)]
 struct Pass<'a> {
     zoneless: Vec<&'static str>, // the visitors that get a time without the name of its zone
-    added_key: AddedKey<'a>,
-    gaps: RefCell<Vec<Gap<'a>>>,
+    added: AddedEntries<'a>,
+    seen: RefCell<Seen<'a>>,
+}
+
+/// The objects in which a key may have missed its field.
+#[derive(Default)]
+struct Seen<'a> {
+    gaps: Vec<Gap<'a>>,
+    /// Their types have not named their fields.
+    opaque: Vec<&'a Map<String, Value>>,
 }
 
 #[derive(Clone, Copy)]
 struct Reader<'a, 'p> {
     value: &'a Value,
     pass: &'p Pass<'a>,
+    is_added: bool, // An added value gets no further entries, which would multiply at each depth.
 }
 
 impl<'a, 'p> Reader<'a, 'p> {
@@ -192,17 +223,24 @@ impl<'a, 'p> Reader<'a, 'p> {
     }
 
     fn fields(self, fields: &'a Map<String, Value>) -> Fields<'a, 'p> {
-        let added_key = self
-            .pass
-            .added_key
-            .filter(|(object, _)| ptr::eq(*object, fields));
+        let added = self.pass.added.get(&ptr::from_ref(fields));
         Fields {
-            added_key: added_key.map(|(_, name)| name),
+            added: added
+                .filter(|_| !self.is_added)
+                .map(|entries| entries.iter())
+                .unwrap_or_default(),
             owner: self,
             rest: fields.iter(),
             current: None,
         }
     }
+}
+
+/// Whether a type is known to be a map, whose keys need no further pass.
+fn takes_all_keys<T>() -> bool {
+    ["std::collections::", "alloc::collections::", "serde_json::"]
+        .iter()
+        .any(|module| type_name::<T>().starts_with(module))
 }
 
 /// The start of a text such as `2027-01-04T09:30:00+01:00[Europe/Berlin]`.
@@ -271,7 +309,12 @@ impl<'a> Deserializer<'a> for Reader<'a, '_> {
         match self.value {
             Value::String(text) => self.visit_text(text, visitor),
             Value::Array(items) => self.visit_items(items, visitor),
-            Value::Object(fields) => visitor.visit_map(self.fields(fields)),
+            Value::Object(fields) => {
+                if !takes_all_keys::<V::Value>() {
+                    self.pass.seen.borrow_mut().opaque.push(fields);
+                }
+                visitor.visit_map(self.fields(fields))
+            }
             scalar => scalar.deserialize_any(visitor).map_err(Misfit::custom),
         }
     }
@@ -305,12 +348,12 @@ impl<'a> Deserializer<'a> for Reader<'a, '_> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Misfit> {
-        let gap = self
-            .value
-            .as_object()
-            .and_then(|object| Gap::between(object, name, fields));
-        self.pass.gaps.borrow_mut().extend(gap);
-        self.deserialize_any(visitor)
+        let Value::Object(object) = self.value else {
+            return self.deserialize_any(visitor);
+        };
+        let gap = Gap::between(object, name, fields);
+        self.pass.seen.borrow_mut().gaps.extend(gap);
+        visitor.visit_map(self.fields(object))
     }
 
     fn deserialize_newtype_struct<V: Visitor<'a>>(
@@ -379,9 +422,9 @@ impl<'a> SeqAccess<'a> for Items<'a, '_> {
 
 struct Fields<'a, 'p> {
     owner: Reader<'a, 'p>,
-    added_key: Option<&'static str>,
+    added: slice::Iter<'p, AddedEntry<'a>>,
     rest: map::Iter<'a>,
-    current: Option<(&'a String, &'a Value)>,
+    current: Option<(&'a str, &'a Value)>,
 }
 
 impl<'a> MapAccess<'a> for Fields<'a, '_> {
@@ -391,10 +434,13 @@ impl<'a> MapAccess<'a> for Fields<'a, '_> {
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, Misfit> {
-        self.current = self.rest.next();
-        let name = self.current.map(|(name, _)| name.as_str());
-        name.or_else(|| self.added_key.take())
-            .map(|name| seed.deserialize(Key(name)))
+        self.current = self.rest.next().map(|(name, value)| (name.as_str(), value));
+        if self.current.is_none() {
+            self.current = self.added.next().map(|entry| (entry.key, entry.value));
+            self.owner.is_added = true;
+        }
+        self.current
+            .map(|(name, _)| seed.deserialize(Key(name)))
             .transpose()
     }
 

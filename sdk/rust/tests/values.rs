@@ -308,3 +308,59 @@ fn only_sets_are_sorted() {
     let json = mq9::Json::new(&Some(sent)).unwrap();
     assert_eq!(json.to_string(), "[[0,1,2,3,4,5,6,7,8,9],[2,1]]");
 }
+
+#[derive(Deserialize)]
+#[serde(tag = "kind")]
+enum Booking {
+    Room {
+        #[serde(alias = "guestName")]
+        guest_name: String,
+        late_arrival: Option<bool>,
+        #[serde(flatten)]
+        price: Price,
+    },
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Price {
+    #[serde(default)]
+    unit_price: u32,
+}
+
+/// serde names the fields of neither a variant nor a flattened struct.
+#[tokio::test]
+async fn other_spelling_of_a_hidden_field_is_asked_again() {
+    let order = async |task: RunningTask| {
+        let Booking::Room {
+            guest_name,
+            late_arrival,
+            price,
+        } = task.ask("Order?").await?;
+        Ok::<_, Error>(format!(
+            "{guest_name} {late_arrival:?} {}",
+            price.unit_price
+        ))
+    };
+    let mut simulation = Simulation::new(order, "");
+    for (arrival, price) in [
+        ("LateArrival", "unitPrice"),
+        ("late_arrival", "UNIT_PRICE"),
+        ("late_arrival", "unitPrice"),
+    ] {
+        let answer = json!({"kind": "Room", "guestName": "Ana", arrival: true, price: 5, "pet_name": {"a_b": 1}});
+        simulation = simulation.answer("Order?", answer);
+    }
+    let outcome = simulation.run().await;
+    assert_eq!(outcome.result::<String>().unwrap(), "Ana Some(true) 5");
+    assert_eq!(outcome.questions.len(), 3);
+}
+
+#[tokio::test]
+async fn typed_function_takes_all_bytes() {
+    let size = mq9::typed(async |_, content: Vec<u8>| Ok::<_, Error>(content.len()));
+    for content in [b"tea", b"\xff\0\x01"] {
+        let outcome = Simulation::new(size.clone(), content).run().await;
+        assert_eq!(outcome.result::<usize>().unwrap(), 3);
+    }
+}
