@@ -20,6 +20,7 @@ type guest struct {
 	guestName
 	Nights int `json:"nights"`
 	Pets   []struct{ Kind string }
+	Floors [2]int
 }
 
 func askForGuest(ctx context.Context, task *RunningTask) (any, error) {
@@ -30,10 +31,12 @@ func askForGuest(ctx context.Context, task *RunningTask) (any, error) {
 
 func TestRefusalNamesTheField(t *testing.T) {
 	for answer, reason := range map[string]string{
-		`{"name":"Ana","night":3,"pets":[]}`:               "answer: it lacks nights, and has the unknown night",
-		`{"name":"Ana","nights":3,"pets":[{"knd":"cat"}]}`: "answer.pets[0]: it lacks Kind",
-		`{"nights":"three"}`:                               "nights",
-		`19,90`:                                            "cannot unmarshal",
+		`{"name":"Ana","night":3,"pets":[],"floors":[1,2]}`: "answer: it lacks nights, and has the unknown night",
+		`{"name":"Ana","nights":3,"pets":[{"knd":"cat"}]}`:  "answer.pets[0]: it lacks Kind",
+		`{"nights":"three"}`: "nights",
+		`{"floors":[1,2,3]}`: "answer.floors: a [2]int cannot have 3 items",
+		`null`:               "it is null",
+		`19,90`:              "cannot unmarshal",
 	} {
 		script := Script{Answers: map[string]any{"Who?": answer}}
 		_, err := Simulate(context.Background(), askForGuest, "", script)
@@ -44,7 +47,7 @@ func TestRefusalNamesTheField(t *testing.T) {
 }
 
 func TestAnswerMayLackFieldsOrHaveMore(t *testing.T) {
-	for _, answer := range []string{`{"nights":3}`, `{"name":"Ana","nights":3,"pets":[],"car":1}`} {
+	for _, answer := range []string{`{"nights":3}`, `{"name":"Ana","nights":3,"pets":[],"floors":[1,2],"car":1}`} {
 		script := Script{Answers: map[string]any{"Who?": InOrder{"many", answer}}}
 		outcome := mustSimulate(t, askForGuest, "", script)
 		expectEqual(t, []any{outcome.Result, len(outcome.Questions)}, []any{3.0, 2})

@@ -7,6 +7,7 @@ package mq9
 // task may have acted on an accepted answer, and has ignored a rejected one.
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -166,16 +167,29 @@ func (a asking) refusal(value rowValue) string {
 		return err.Error()
 	}
 	data := value.Result
-	if typed, isText := textIn(value); isText {
-		data = typed
+	if value.decode(trial) != nil { // Only the JSON in the text fits.
+		data, _ = textIn(value)
 	}
-	if !json.Valid(data) {
-		return ""
-	}
-	if _, err := rewriteParts(data, reflect.TypeOf(trial), "answer", refuseTypingError); err != nil {
+	if err := problemOfNewAnswer(data, reflect.TypeOf(trial).Elem()); err != nil {
 		return err.Error()
 	}
 	return ""
+}
+
+// problemOfNewAnswer returns what encoding/json would change in silence.
+func problemOfNewAnswer(data []byte, kind reflect.Type) error {
+	if !json.Valid(data) { // It is a word such as yes.
+		return nil
+	}
+	if nullable(bytes.TrimSpace(data)) == nil && !decodesItself(kind) {
+		return problemOfNull(kind)
+	}
+	for _, rule := range []partRule{refuseTypingError, refuseResizing} {
+		if _, err := rewriteParts(data, kind, "answer", rule); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // prepareQuestion decides whether a question needs a journal, and pauses if no answer can ever fit.

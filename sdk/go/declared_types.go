@@ -3,6 +3,7 @@ package mq9
 // Compares JSON with the type that reads it, where encoding/json loses data or names no field.
 
 import (
+	"encoding"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -20,8 +21,10 @@ import (
 var zoneSuffix = regexp.MustCompile(`\[[^\[\]]+\]$`)
 
 var (
-	fieldsByType  sync.Map
-	roundingTypes sync.Map // the log has a warning about each
+	fieldsByType    sync.Map
+	typesWithArrays sync.Map
+	roundingTypes   sync.Map // the log has a warning about each
+	resizedArrays   sync.Map // the same
 )
 
 // unmarshal decodes JSON into a variable of the program.
@@ -35,6 +38,7 @@ func unmarshal(data []byte, into any) error {
 	}
 	if err == nil {
 		warnOfOtherSpellings(data, kind)
+		warnIfResized(data, kind)
 	}
 	if err == nil && hasLargeNumber(data) {
 		warnIfRounded(data, kind)
@@ -59,6 +63,40 @@ func warnIfRounded(data []byte, kind reflect.Type) {
 	}
 }
 
+// warnIfResized is no error, because a program can want only the first items, such as two of three
+// coordinates.
+func warnIfResized(data []byte, kind reflect.Type) {
+	if _, isKnown := resizedArrays.Load(kind); isKnown || !hasArray(kind) {
+		return
+	}
+	field := ""
+	_, err := rewriteParts(data, kind, "value", func(value any, part reflect.Type) (any, error) {
+		object, _ := value.(map[string]any)
+		for key, item := range object {
+			if part.Kind() == reflect.Struct && isResized(item, typeOfPart(part, key)) {
+				field = key // The whole place can have the keys of a map, which can be sealed data.
+				return nil, errors.New(key)
+			}
+		}
+		return refuseResizing(value, part)
+	})
+	if err != nil {
+		resizedArrays.Store(kind, true)
+		const text = "mq9: an array cuts or fills up a list of another length: declare a slice"
+		slog.Warn(text, "type", kind, "field", field)
+	}
+}
+
+// hasArray reports whether JSON fills an array anywhere in a type.
+func hasArray(kind reflect.Type) bool {
+	known, isKnown := typesWithArrays.Load(kind)
+	if !isKnown {
+		known = declares(kind, isArray, nil)
+		typesWithArrays.Store(kind, known)
+	}
+	return known.(bool)
+}
+
 // warnIfAnyRounds looks at the parts that json.Unmarshal stores in an `any`.
 func warnIfAnyRounds(data []byte, kind reflect.Type) {
 	if hasWarnedOfInteger.Load() || mustBeExact() || !declares(kind, isAny, nil) {
@@ -77,6 +115,9 @@ func declares(kind reflect.Type, selects func(reflect.Type) bool, parents []refl
 	if slices.Contains(parents, kind) {
 		return false
 	}
+	if selects(kind) {
+		return true
+	}
 	parents = append(parents, kind)
 	switch kind.Kind() {
 	case reflect.Pointer, reflect.Slice, reflect.Array, reflect.Map:
@@ -86,7 +127,13 @@ func declares(kind reflect.Type, selects func(reflect.Type) bool, parents []refl
 			return declares(field.Type, selects, parents)
 		})
 	}
-	return selects(kind)
+	return false
+}
+
+// isArray is false for a type with a text form, such as a UUID.
+func isArray(kind reflect.Type) bool {
+	hasText := reflect.PointerTo(kind).Implements(reflect.TypeFor[encoding.TextUnmarshaler]())
+	return kind.Kind() == reflect.Array && !decodesItself(kind) && !hasText
 }
 
 func isAny(kind reflect.Type) bool { return kind.Kind() == reflect.Interface }
@@ -116,11 +163,22 @@ func refuseRounding(value any, kind reflect.Type) (any, error) {
 	return value, nil
 }
 
+func isResized(value any, kind reflect.Type) bool {
+	items, isList := value.([]any)
+	return isList && kind != nil && isArray(kind) && len(items) != kind.Len()
+}
+
+func refuseResizing(value any, kind reflect.Type) (any, error) {
+	if isResized(value, kind) {
+		return nil, fmt.Errorf("a %s cannot have %d items", kind, len(value.([]any)))
+	}
+	return value, nil
+}
+
 // refuseLoss refuses what encoding/json rounds, cuts or fills up.
 func refuseLoss(value any, kind reflect.Type) (any, error) {
-	items, isList := value.([]any)
-	if isList && kind.Kind() == reflect.Array && !decodesItself(kind) && len(items) != kind.Len() {
-		return nil, fmt.Errorf("a %s cannot have %d items", kind, len(items))
+	if _, err := refuseResizing(value, kind); err != nil {
+		return nil, err
 	}
 	return refuseRounding(value, kind)
 }

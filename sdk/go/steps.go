@@ -308,6 +308,7 @@ func (s *runningStep) try(ctx context.Context, number int) error {
 	defer func() {
 		if reason := recover(); reason != nil {
 			endRunning()
+			s.task.endTry(scope)
 			s.task.output.withdraw(&scope.source)
 			s.countPanic(reason, scope, number)
 			panic(reason)
@@ -316,9 +317,7 @@ func (s *runningStep) try(ctx context.Context, number int) error {
 	value, err := s.callFunction(ctx, scope.withKey(scope.key), number)
 	endRunning()
 	s.run.onTried(stepDuration{s.call.Name, time.Since(started)})
-	s.task.mu.Lock()
-	scope.hasEnded = true
-	s.task.mu.Unlock()
+	s.task.endTry(scope)
 	extras := rowExtras{DurationMs: time.Since(started).Milliseconds()}
 	if err != nil {
 		s.task.output.withdraw(&scope.source)
@@ -332,6 +331,12 @@ func (s *runningStep) try(ctx context.Context, number int) error {
 	}
 	value.Parts, extras.sends = s.task.output.partsOf(&scope.source), scope.sends
 	return s.call.end(s.call.newRow(kindStep, value), extras)
+}
+
+func (t *RunningTask) endTry(scope *storedTry) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	scope.hasEnded = true
 }
 
 func (s *runningStep) onFailure(failure error, number int, extras rowExtras) error {

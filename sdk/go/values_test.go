@@ -374,3 +374,15 @@ func TestOtherSpellingOfAFieldIsNamedOnce(t *testing.T) {
 	expectEqual(t, strings.Count(logged.String(), "field=UnitPrice key=unit_price"), 1)
 	expectEqual(t, strings.Count(logged.String(), "field=dry_run key=dryRun"), 1)
 }
+
+func TestResizedArrayIsNamedOnce(t *testing.T) {
+	var logged bytes.Buffer
+	defer slog.SetDefault(slog.Default())
+	slog.SetDefault(slog.New(slog.NewTextHandler(&logged, nil)))
+	var route struct{ Stops []struct{ Point [2]int } }
+	resizedArrays.Clear()
+	for index, point := range []string{"[1,2]", "[1,2,3]", "[1]"} {
+		expectEqual(t, decodeInto([]byte(`{"stops":[{"point":`+point+`}]}`), &route), nil)
+		expectEqual(t, strings.Count(logged.String(), "field=point"), min(index, 1))
+	}
+}
