@@ -66,7 +66,6 @@ ORDER = {
     "due": "2027-01-04T09:30:00+01:00",
     "items": [],
 }
-CART_LANGUAGES = ("python", "js", "java", "csharp")  # their peers have the kind `cart`
 TAGS = [f"tag{number}" for number in range(9)]
 PAYMENTS = ({"kind": "card", "digits": "4242"}, {"kind": "wallet", "owner": "Ana"})
 CART: dict[str, Any] = {"tags": TAGS[::-1], "payment": PAYMENTS[0]}
@@ -241,7 +240,7 @@ async def test_spelling_of_names(client: mq9.Client, logs: dict[str, Path]) -> N
     unpaid = {key: value for key, value in ORDER.items() if key != "paid"}
     ways: list[tuple[str, tuple[str, dict[str, Any]], str]] = [
         *product(LANGUAGES, [("order", unpaid)], spellings("paid")),
-        *product(CART_LANGUAGES, [("cart", CART)], spellings("dry", "run")),
+        *product(LANGUAGES, [("cart", CART)], spellings("dry", "run")),
     ]
     for language, (kind, others), key in ways:
         try:
@@ -270,12 +269,12 @@ async def test_missing_fields(client: mq9.Client) -> None:
             assert not seen.get(field), (language, field)
             assert all(seen[key] == order[key] for key in order if key != "due"), (language, field)
         assert not report or field in report, (language, field)
-    for language in CART_LANGUAGES:
+    for language in LANGUAGES:
         assert not (await echoed(client, language, "cart", CART)).get("dryrun"), language
 
 
 async def test_sets_and_derived_types(client: mq9.Client) -> None:
-    for caller, worker, payment in product(CART_LANGUAGES, CART_LANGUAGES, PAYMENTS):
+    for caller, worker, payment in product(LANGUAGES, LANGUAGES, PAYMENTS):
         text = json.dumps(CART | {"payment": payment})
         seen = by_letters(await exchange(client, caller, worker, "cart", text))
         for place in PLACES:
