@@ -70,16 +70,16 @@ type rowValue struct {
 	Order     []*orderEvent     `json:"order,omitempty"` // the same
 	Node      string            `json:"node,omitempty"`  // of a child
 	Exception *storedError      `json:"exception,omitempty"`
-	Types     json.RawMessage   `json:"types,omitempty"` // only clients with union types write it
-	Base      *taskRecord       `json:"base,omitempty"`  // of a clean-up: the snapshot from which a replay reaches it
+	Base      *taskRecord       `json:"base,omitempty"` // of a clean-up: the snapshot from which a replay reaches it
 
 	Subclasses json.RawMessage `json:"subclasses,omitempty"` // of a step: see isLost
 	Fits       *bool           `json:"fits,omitempty"`       // of an answer: see asking.go
 	Item       json.RawMessage `json:"item,omitempty"`       // of the failure of a fan-out
 
 	// Answered is the record of an answer. A caller of release 0.10 shows the whole value as the step's
-	// result if it has an unknown key. It knows this one, and ignores it in an answer.
-	Answered json.RawMessage `json:"class,omitempty"`
+	// result if it has an unknown key. It knows this one, and ignores it in an answer. In a step, only
+	// clients with union types write it.
+	Answered json.RawMessage `json:"types,omitempty"`
 
 	Candidates []RoutingCandidate `json:"candidates,omitempty"` // of a subtask with an empty ID: no agent fits
 

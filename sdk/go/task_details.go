@@ -72,7 +72,7 @@ func (w *wireStep) step() StoredStep {
 	}
 	var value struct {
 		rowValue
-		Fits, Unfit, Subclasses json.RawMessage // with these, other clients restore the type of the result
+		Fits, Unfit, Class, Subclasses json.RawMessage // with these, other clients restore the type of the result
 	}
 	decoder := json.NewDecoder(bytes.NewReader(w.Value))
 	decoder.DisallowUnknownFields()

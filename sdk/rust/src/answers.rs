@@ -17,7 +17,7 @@ pub(crate) const ANSWERED_HEADER: &str = "mq9-answered";
 pub(crate) const ON_BEHALF_OF_HEADER: &str = "mq9-on-behalf-of";
 /// The key of the record in the value of a row. A caller of release 0.10 shows the whole value as the
 /// step's result if it has an unknown key. It knows this one, and ignores it in an answer.
-pub(crate) const RECORD_KEY: &str = "class";
+pub(crate) const RECORD_KEY: &str = "types";
 const UPGRADE_DELAY: Duration = Duration::from_secs(30); // An upgraded cluster gets its questions within this time.
 
 /// What the broker has recorded about an answer.
