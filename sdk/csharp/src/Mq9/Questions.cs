@@ -143,6 +143,13 @@ public sealed record Answered(string User, DateTimeOffset? Time, string OnBehalf
     /// <summary>The broker adds it to an answer, with the record as JSON.</summary>
     internal const string Header = "mq9-answered";
 
+    /// <summary>Contains the record in the value of a row.</summary>
+    /// <remarks>
+    /// Callers of release 0.10 ignore this key, and would show a value with an unknown one as the
+    /// answer itself.
+    /// </remarks>
+    internal const string Field = "types";
+
     /// <summary>A TASK.GET whose reply has <c>answers</c> only if all brokers keep them.</summary>
     internal static JsonObject Probe() => new() { ["limit"] = 0, ["answers"] = true };
 

@@ -67,7 +67,6 @@ public sealed record TaskStep(
         "state",
         "node",
         "fits",
-        "answered",
         "unfit",
         "class",
         "types",
@@ -99,7 +98,7 @@ public sealed record TaskStep(
         {
             Answered =
                 row is { Kind: Runs.Kind.Answer, Value: { ValueKind: JsonValueKind.Object } value }
-                && value.TryGetProperty("answered", out var record)
+                && value.TryGetProperty(Answered.Field, out var record)
                     ? Answered.From(record)
                     : null,
         };

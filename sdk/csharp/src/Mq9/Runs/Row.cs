@@ -120,6 +120,7 @@ internal sealed record RowValue
     public bool? Fits { get; set; }
 
     /// <summary>The JSON of <see cref="Mq9.Answered.Header"/>, if the answer had one.</summary>
+    [JsonPropertyName(Mq9.Answered.Field)]
     public JsonElement? Answered { get; set; }
 
     /// <summary>The position of the item whose error has stopped a fan-out.</summary>

@@ -16,8 +16,14 @@ public record Answered(String user, Instant time, String onBehalfOf, boolean isD
     /** The broker adds it to an answer, with the record as JSON. */
     static final String HEADER = "mq9-answered";
 
-    /** Contains the record in the value of a row, and in the marks of a snapshot. */
-    static final String FIELD = "answered";
+    /**
+     * Contains the record in the value of a row. Callers of release 0.10 ignore this key, and would
+     * show a value with an unknown one as the answer itself.
+     */
+    static final String FIELD = "types";
+
+    /** Contains the record in the marks of a snapshot. */
+    static final String MARK = "answered";
 
     /** A TASK.GET whose reply has {@code answers} only if all brokers keep these records. */
     static final Map<String, Object> PROBE = Map.of("limit", 0, "answers", true);

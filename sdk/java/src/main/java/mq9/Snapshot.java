@@ -104,7 +104,7 @@ final class Snapshot {
             marks.put("unread", isUnread);
             marks.put("unfit", isUnfit());
             if (row.value != null && row.value.containsKey(Answered.FIELD)) {
-                marks.put(Answered.FIELD, row.value.get(Answered.FIELD));
+                marks.put(Answered.MARK, row.value.get(Answered.FIELD));
             }
             Fields.removeEmpty(marks);
             return marks;
@@ -336,8 +336,8 @@ final class Snapshot {
         asked.isSaved = mark.flag("saved");
         // A durable run moves each answer that it has judged into a row.
         asked.isUnread = mark.flag("unread") || (asked.call != 0 && !asked.isSaved);
-        if (mark.has(Answered.FIELD) && row.value != null) {
-            row.value.put(Answered.FIELD, mark.object(Answered.FIELD).map());
+        if (mark.has(Answered.MARK) && row.value != null) {
+            row.value.put(Answered.FIELD, mark.object(Answered.MARK).map());
         }
         if (mark.flag("unfit") && row.value != null) {
             row.value.put(FITS, false);

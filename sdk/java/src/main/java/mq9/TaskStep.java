@@ -43,7 +43,6 @@ public record TaskStep(
                     "state",
                     "node",
                     "fits",
-                    Answered.FIELD,
                     "unfit",
                     "class",
                     "types",
