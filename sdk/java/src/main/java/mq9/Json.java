@@ -17,6 +17,9 @@ import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.function.Function;
+import java.util.stream.Collectors;
+import java.util.stream.Stream;
+import mq9.JsonAdapters.Use;
 
 /**
  * JSON as maps, lists, strings, numbers (Long, BigInteger, Double or BigDecimal), booleans and
@@ -26,15 +29,24 @@ import java.util.function.Function;
  * names a type. Each value for the program passes through {@link #as} or {@link #plain}.
  */
 final class Json {
-    private static final Gson ANNOTATED = forProgram(JsonNames.ANNOTATED);
+    private static final Map<JsonNames, Gson> READERS =
+            byNames(names -> forProgram(names, Use.READING));
 
-    /** For steps and snapshots, and by default for all other values. */
-    static final Gson STORED = forProgram(JsonNames.DECLARED);
+    /** For the values that other programs get. */
+    private static final Map<JsonNames, Gson> SENDERS =
+            byNames(
+                    names ->
+                            forProgram(names, Use.WRITING)
+                                    .registerTypeAdapterFactory(new ShuffledSets()));
+
+    /** For steps and snapshots. A set keeps its order, because a row names items by their index. */
+    static final Gson STORED = forProgram(JsonNames.DECLARED, Use.WRITING).create();
 
     /** For the digests by which a journal knows calls. Its output must never change. */
     private static final Gson DIGESTED =
             builder(JsonNumbers::rounded)
-                    .registerTypeAdapterFactory(new JsonAdapters(JsonNames.DECLARED, true))
+                    .registerTypeAdapterFactory(new JsonAdapters(JsonNames.DECLARED, Use.DIGESTS))
+                    .registerTypeAdapterFactory(new ShuffledSets())
                     .create();
 
     private static final Gson EXACT = builder(JsonNumbers::exact).create();
@@ -42,8 +54,15 @@ final class Json {
     private Json() {}
 
     /** For values that other programs send or read. */
-    private static Gson exchanged() {
-        return Boolean.getBoolean(JsonNames.SENDS_ANNOTATED) ? ANNOTATED : STORED;
+    private static JsonNames exchanged() {
+        return Boolean.getBoolean(JsonNames.SENDS_ANNOTATED)
+                ? JsonNames.ANNOTATED
+                : JsonNames.DECLARED;
+    }
+
+    private static Map<JsonNames, Gson> byNames(Function<JsonNames, GsonBuilder> builder) {
+        return Stream.of(JsonNames.values())
+                .collect(Collectors.toMap(names -> names, builder.andThen(GsonBuilder::create)));
     }
 
     private static GsonBuilder builder(Function<String, Number> number) {
@@ -54,12 +73,11 @@ final class Json {
                 .serializeNulls();
     }
 
-    private static Gson forProgram(JsonNames names) {
+    private static GsonBuilder forProgram(JsonNames names, Use use) {
         return builder(text -> JsonNumbers.plain(JsonNumbers.exact(text)))
                 .setFieldNamingStrategy(names)
-                .registerTypeAdapterFactory(new JsonAdapters(names, false))
-                .registerTypeAdapterFactory(new JsonScalars(names))
-                .create();
+                .registerTypeAdapterFactory(new JsonAdapters(names, use))
+                .registerTypeAdapterFactory(new JsonScalars(names));
     }
 
     /** Returns an exact value. Throws IllegalArgumentException if the text is not JSON. */
@@ -85,7 +103,7 @@ final class Json {
 
     /** Throws IllegalArgumentException if the text is not the JSON of this type. */
     static <T> T parse(String text, Type type) {
-        return parse(exchanged(), text, type);
+        return parse(READERS.get(exchanged()), text, type);
     }
 
     private static <T> T parse(Gson gson, String text, Type type) {
@@ -111,7 +129,7 @@ final class Json {
      * constructors quote the value, and this one does not.
      */
     static <T> T parseSealed(String text, Type type) {
-        return parseSealed(exchanged(), text, type);
+        return parseSealed(READERS.get(exchanged()), text, type);
     }
 
     private static <T> T parseSealed(Gson gson, String text, Type type) {
@@ -155,12 +173,12 @@ final class Json {
 
     /** Converts a decoded value to the type that the program expects. */
     static <T> T as(Object value, Type type, boolean isSealed) {
-        return as(exchanged(), value, type, isSealed);
+        return as(READERS.get(exchanged()), value, type, isSealed);
     }
 
     /** Converts a value that {@link #normalized} has made, possibly in an earlier run. */
     static <T> T restored(Object value, Type type, boolean isSealed) {
-        return as(STORED, value, type, isSealed);
+        return as(READERS.get(JsonNames.DECLARED), value, type, isSealed);
     }
 
     @SuppressWarnings("unchecked")
@@ -197,7 +215,7 @@ final class Json {
 
     /** The JSON text of the fields of a request. */
     static String write(Object value) {
-        return exchanged().toJson(tree(value, "value"));
+        return SENDERS.get(exchanged()).toJson(tree(value, "value"));
     }
 
     /** JSON that a header can contain. */
@@ -216,7 +234,7 @@ final class Json {
      * @param name what an error calls the value, for example {@code result}
      */
     static JsonElement tree(Object value, String name) {
-        return tree(exchanged(), value, name);
+        return tree(SENDERS.get(exchanged()), value, name);
     }
 
     private static JsonElement tree(Gson gson, Object value, String name) {

@@ -40,14 +40,21 @@ final class JsonAdapters implements TypeAdapterFactory {
     private static final Pattern ZONE_NAME = Pattern.compile("\\[[^\\[\\]]+]$");
     private static final String PATH = "path $"; // precedes the place in the errors of Gson
 
+    /** What a Gson with these adapters does. */
+    enum Use {
+        READING,
+        WRITING,
+        DIGESTS
+    }
+
     private final JsonNames names;
-    private final boolean isForDigests;
+    private final Use use;
     private final Function<Object, String> writeTime;
 
-    JsonAdapters(JsonNames names, boolean isForDigests) {
+    JsonAdapters(JsonNames names, Use use) {
         this.names = names;
-        this.isForDigests = isForDigests;
-        this.writeTime = isForDigests ? Object::toString : JsonAdapters::withSeconds;
+        this.use = use;
+        this.writeTime = use == Use.DIGESTS ? Object::toString : JsonAdapters::withSeconds;
     }
 
     /**
@@ -182,7 +189,9 @@ final class JsonAdapters implements TypeAdapterFactory {
         FieldKeys keys = new FieldKeys(type, names);
         boolean isContainer =
                 Map.class.isAssignableFrom(type) || Collection.class.isAssignableFrom(type);
-        boolean isRead = !isForDigests && keys.hasFields() && !isContainer;
+        // For writing, Gson would prefer this adapter of a subclass to the @JsonAdapter of its
+        // base.
+        boolean isRead = use == Use.READING && keys.hasFields() && !isContainer;
         if (!isRead && !keys.hasAliasesOrOptionals()) {
             return null;
         }

@@ -51,7 +51,8 @@ final class JsonTree {
             return object(map, path);
         }
         if (value instanceof Collection<?> items) {
-            return array(items.iterator(), path);
+            return array(
+                    (gson == Json.STORED ? items : ShuffledSets.inOrder(items)).iterator(), path);
         }
         if (value instanceof byte[] && !HAS_WARNED.getAndSet(true)) {
             Connection.log(

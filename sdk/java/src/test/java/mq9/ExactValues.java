@@ -7,6 +7,12 @@ import com.fasterxml.jackson.annotation.JsonAlias;
 import com.fasterxml.jackson.annotation.JsonProperty;
 import com.fasterxml.jackson.databind.PropertyNamingStrategies;
 import com.fasterxml.jackson.databind.annotation.JsonNaming;
+import com.google.gson.JsonElement;
+import com.google.gson.JsonPrimitive;
+import com.google.gson.JsonSerializationContext;
+import com.google.gson.JsonSerializer;
+import com.google.gson.annotations.JsonAdapter;
+import java.lang.reflect.Type;
 import java.math.BigDecimal;
 import java.time.Duration;
 import java.time.Instant;
@@ -14,9 +20,11 @@ import java.time.LocalDateTime;
 import java.time.ZoneId;
 import java.time.ZonedDateTime;
 import java.util.ArrayList;
+import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
+import java.util.Set;
 
 /** A value arrives as it was sent, or an error names its field. {@link Habits} runs these tests. */
 final class ExactValues {
@@ -64,6 +72,24 @@ final class ExactValues {
 
     private record Sale(Payment payment) {}
 
+    private record Mail(Set<String> to, Object copies) {}
+
+    @JsonAdapter(RefundAsText.class)
+    private abstract static class Refund {}
+
+    private static final class Voucher extends Refund {
+        int euros = 5;
+    }
+
+    private static final class RefundAsText implements JsonSerializer<Refund> {
+        @Override
+        public JsonElement serialize(Refund refund, Type type, JsonSerializationContext context) {
+            return new JsonPrimitive("voucher " + ((Voucher) refund).euros);
+        }
+    }
+
+    private record Return(Refund refund) {}
+
     private static final LocalDateTime HALF_PAST = LocalDateTime.of(2027, 1, 4, 9, 30);
     private static final Invoice INVOICE =
             new Invoice(new BigDecimal("19.90"), HALF_PAST, Level.LOW);
@@ -76,6 +102,8 @@ final class ExactValues {
         floatsTakeTheNearestValue();
         scalarsAreTolerantByDefault();
         keysInOtherSpellings();
+        shuffledSetsHaveAFixedOrder();
+        adapterOfABaseClass();
         with(JsonNumbers.EXACT_NUMBERS, ExactValues::fractionsWithoutAType);
         with(
                 JsonNumbers.EXACT_NUMBERS,
@@ -184,6 +212,22 @@ final class ExactValues {
         } catch (IllegalArgumentException refusal) {
             check(refusal.getMessage().contains("$.dryRun"), refusal);
         }
+    }
+
+    private static void shuffledSetsHaveAFixedOrder() {
+        List<String> names = List.of("ana", "bob", "cy", "dora", "eve", "finn", "gus");
+        Set<String> shuffled = Set.copyOf(names);
+        checkEqual(Json.write(names), Json.write(shuffled));
+        Object expected = new Mail(new LinkedHashSet<>(names), names);
+        checkEqual(Json.write(expected), Json.write(new Mail(shuffled, shuffled)));
+        checkEqual(
+                Json.digestedText(expected, ""),
+                Json.digestedText(new Mail(shuffled, shuffled), ""));
+        checkEqual("[2,1]", Json.write(new LinkedHashSet<>(List.of(2, 1))));
+    }
+
+    private static void adapterOfABaseClass() {
+        checkEqual("{'refund':'voucher 5'}", quoted(Json.write(new Return(new Voucher()))));
     }
 
     private static void fractionsWithoutAType() {
