@@ -30,11 +30,13 @@ internal static class JsonEdits
             return null;
         }
         var texts = edited.Select(each =>
-            $"\"{JsonEncodedText.Encode(each.New.Key, Values.Writing.Encoder)}\":"
-            + (each.New.Text ?? each.Old.Value.GetRawText())
+            $"{Quoted(each.New.Key)}:{each.New.Text ?? each.Old.Value.GetRawText()}"
         );
         return $"{{{string.Join(',', texts)}}}";
     }
+
+    public static string Quoted(string text) =>
+        $"\"{JsonEncodedText.Encode(text, Values.Writing.Encoder)}\"";
 
     public static string ArrayOf(IEnumerable<string> items) => $"[{string.Join(',', items)}]";
 }

@@ -10,14 +10,15 @@ namespace Mq9;
 /// </remarks>
 /// <param name="options">Describe the types.</param>
 /// <param name="takes">
-/// Decides whether a missing member takes a key that differs only in case or underscores.
+/// Decides whether the missing member of a type, with this name, takes a key that differs only in
+/// case or underscores.
 /// </param>
 /// <param name="refusesTypos">
 /// An unknown key beside a missing member is an error, and so is a number that no constant has.
 /// </param>
 internal sealed class MemberKeys(
     JsonSerializerOptions options,
-    Func<JsonPropertyInfo, string, bool> takes,
+    Func<Type, string, string, bool> takes,
     bool refusesTypos
 )
 {
@@ -86,19 +87,23 @@ internal sealed class MemberKeys(
 
     private string? ChangedObject(JsonElement json, JsonTypeInfo declared, string path)
     {
-        var contract = DerivedContract(json, declared) ?? declared;
+        var discriminator = DiscriminatorKey(json, declared, path);
+        var contract = DerivedContract(json, declared, discriminator) ?? declared;
         var members = new Dictionary<string, JsonPropertyInfo>(_comparer);
         foreach (var member in contract.Properties.Where(each => !each.IsExtensionData))
         {
             members.TryAdd(member.Name, member);
         }
         var keys = json.EnumerateObject().Select(each => each.Name).ToList();
-        var discriminator = declared.PolymorphismOptions?.TypeDiscriminatorPropertyName;
         var usesAllKeys = contract.Properties.Any(each => each.IsExtensionData);
         var unknown = keys.FindAll(key =>
             !(usesAllKeys || members.ContainsKey(key) || key == discriminator || key is ['$', ..])
         );
         var renamed = unknown is [] ? [] : Renamed(contract, keys, unknown, path);
+        if (discriminator is not null)
+        {
+            renamed[discriminator] = declared.PolymorphismOptions!.TypeDiscriminatorPropertyName;
+        }
         return JsonEdits.WithFields(
             json,
             (key, value) =>
@@ -129,7 +134,8 @@ internal sealed class MemberKeys(
             {
                 continue;
             }
-            if (unknown.Find(key => IsSimilar(key, member.Name)) is { } key && takes(member, key))
+            var key = unknown.Find(each => IsSimilar(each, member.Name));
+            if (key is not null && takes(contract.Type, member.Name, key))
             {
                 renamed[key] = member.Name;
                 unknown.Remove(key);
@@ -145,19 +151,49 @@ internal sealed class MemberKeys(
         return renamed;
     }
 
-    /// <summary>The contract of the derived type that the JSON names, if it names one.</summary>
-    private JsonTypeInfo? DerivedContract(JsonElement json, JsonTypeInfo declared)
+    /// <summary>The key under which the JSON names a derived type, if it names one.</summary>
+    private string? DiscriminatorKey(JsonElement json, JsonTypeInfo declared, string path)
     {
         if (
             declared.PolymorphismOptions is not { } union
-            || !json.TryGetProperty(union.TypeDiscriminatorPropertyName, out var name)
+            || union.DerivedTypes.All(each => each.TypeDiscriminator is null)
         )
         {
             return null;
         }
-        return union
-            .DerivedTypes.Where(each => $"{each.TypeDiscriminator}" == $"{name}")
-            .Select(each => options.GetTypeInfo(each.DerivedType))
-            .FirstOrDefault();
+        var name = union.TypeDiscriminatorPropertyName;
+        if (json.TryGetProperty(name, out _))
+        {
+            return name;
+        }
+        var unknown = json.EnumerateObject()
+            .Select(each => each.Name)
+            .Except(declared.Properties.Select(each => each.Name), _comparer)
+            .ToList();
+        var key = unknown.Find(each => IsSimilar(each, name));
+        if (key is not null && takes(declared.Type, name, key))
+        {
+            return key;
+        }
+
+        // The serializer reports an abstract type as a fault of the program, and not of the value.
+        var isUnreadable =
+            declared is { Type.IsAbstract: true, CreateObject: null } && !unknown.Contains("$ref");
+        var usesAllKeys = declared.Properties.Any(each => each.IsExtensionData);
+        var isTypo = refusesTypos && !usesAllKeys && unknown.Exists(each => each is not "$ref");
+        return isUnreadable || isTypo
+            ? throw Typo($"The field {name} is missing: it says which {declared.Type.Name}", path)
+            : null;
     }
+
+    /// <summary>The contract of the derived type that the JSON names under this key.</summary>
+    private JsonTypeInfo? DerivedContract(JsonElement json, JsonTypeInfo declared, string? key) =>
+        key is null
+            ? null
+            : declared
+                .PolymorphismOptions!.DerivedTypes.Where(each =>
+                    $"{each.TypeDiscriminator}" == $"{json.GetProperty(key)}"
+                )
+                .Select(each => options.GetTypeInfo(each.DerivedType))
+                .FirstOrDefault();
 }

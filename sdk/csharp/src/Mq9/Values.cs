@@ -58,7 +58,7 @@ internal sealed class Values
     private readonly bool _hasReflection;
     private readonly JsonSerializerOptions? _given;
     private readonly ConcurrentDictionary<Type, JsonTypeInfo> _writers = [];
-    private readonly ConcurrentDictionary<JsonPropertyInfo, bool> _misspelled = []; // and logged
+    private readonly ConcurrentDictionary<(Type, string), bool> _misspelled = []; // and logged
 
     [UnconditionalSuppressMessage(
         "Trimming",
@@ -314,9 +314,9 @@ internal sealed class Values
                 $"the client does not know the type {type.Name}: add it to a JsonSerializerContext, and set ConnectOptions.Json"
             );
 
-    /// <inheritdoc cref="UnorderedSets.Sorted"/>
-    public string? Sorted(JsonElement json, object? value) =>
-        new UnorderedSets(_options).Sorted(json, value);
+    /// <inheritdoc cref="SentForm.Of"/>
+    public string? SentFormOf(JsonElement json, object? value) =>
+        new SentForm(_options, WriterOf).Of(json, value);
 
     /// <summary>
     /// Only the contract of a base type writes the name that its <c>[JsonDerivedType]</c> declares.
@@ -327,13 +327,14 @@ internal sealed class Values
             : _writers.GetOrAdd(type, each => NamingBaseOf(each) ?? TypeInfo(each));
 
     /// <summary>
-    /// A program can have declared a list of a derived type as one of its base. As objects, the
-    /// items are written with their names.
+    /// A program can have declared a list or a query of a derived type as one of its base. As
+    /// objects, the items are written with their names.
     /// </summary>
     private object? WithNamedItems(object? value) =>
         _hasReflection
-        && value is IList items
-        && TypeInfo(value.GetType()).ElementType is { } element
+        && value is IEnumerable items and not JsonNode
+        && TypeInfo(value.GetType())
+            is { Kind: JsonTypeInfoKind.Enumerable, ElementType: { } element }
         && WriterOf(element).Type != element
             ? items.Cast<object?>().ToArray()
             : value;
@@ -398,12 +399,12 @@ internal sealed class Values
     /// <remarks>
     /// A program with its own options has chosen its names, so it gets a warning.
     /// </remarks>
-    private bool Takes(JsonPropertyInfo member, string key)
+    private bool Takes(Type owner, string name, string key)
     {
-        if (_given is not null && _misspelled.TryAdd(member, true))
+        if (_given is not null && _misspelled.TryAdd((owner, name), true))
         {
             Log?.Warning(
-                $"{member.DeclaringType.Name}.{member.Name} keeps its default, because "
+                $"{owner.Name}.{name} keeps its default, because "
                     + $"ConnectOptions.Json does not accept the key {key} for it"
             );
         }
@@ -429,16 +430,17 @@ internal sealed class Values
         using var writer = new Utf8JsonWriter(buffer, Writing);
         try
         {
-            value = WithNamedItems(value);
+            var written = WithNamedItems(value);
             JsonSerializer.Serialize(
                 writer,
-                value,
-                WriterOf(value is null or JsonNode ? typeof(JsonNode) : value.GetType())
+                written,
+                WriterOf(written is null or JsonNode ? typeof(JsonNode) : written.GetType())
             );
-            var mayHaveSets = !(IsLiteral || KeepsOrder) && buffer.WrittenSpan.Contains((byte)'[');
-            var json = mayHaveSets ? TryParse(buffer.WrittenSpan) : null;
-            return json is not null && Sorted(json.Value, value) is { } sorted
-                ? Encoding.UTF8.GetBytes(sorted)
+            var text = buffer.WrittenSpan;
+            var hasParts = text.Contains((byte)'[') || text.LastIndexOf((byte)'{') > 0;
+            var json = hasParts && !(IsLiteral || KeepsOrder) ? TryParse(text) : null;
+            return json is not null && SentFormOf(json.Value, value) is { } edited
+                ? Encoding.UTF8.GetBytes(edited)
                 : buffer.WrittenMemory;
         }
         catch (Exception failure)

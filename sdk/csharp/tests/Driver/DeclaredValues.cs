@@ -18,6 +18,24 @@ internal static class DeclaredValues
         SetsHaveAFixedOrder();
     }
 
+    /// <summary>An answer without its discriminator is refused, also for an interface.</summary>
+    public static async Task UnnamedAnswersAsync()
+    {
+        var simulation = new Simulation
+        {
+            Answers =
+            {
+                ["Paid?"] = [new { Type = "card", Digits = "4111" }, new Card("4111")],
+                ["Refund?"] = [new { Euros = 4 }, new Voucher(5)],
+            },
+        };
+        Equal((await simulation.RunAsync(AskAsync, "")).Result<bool>(), true);
+
+        static async Task<bool> AskAsync(RunningTask task, CancellationToken stop) =>
+            await task.AskAsync<Payment>("Paid?", stop) == new Card("4111")
+            && await task.AskAsync<IRefund>("Refund?", stop) is Voucher { Euros: 5 };
+    }
+
     /// <summary>
     /// The first attempt submits what release 0.10 has written for the same values.
     /// </summary>
@@ -95,6 +113,12 @@ internal static class DeclaredValues
         Equal(Read<Card>(Write(new Card("4111"))), new("4111"));
         Equal(Read<Payment[]>(Write(new List<Card> { new("4111") }))[0], new Card("4111"));
         Equal(Read<IRefund>(Write(new Voucher(5))), new Voucher(5));
+        Card[] cards = [new("2"), new("1")];
+        Equal(Read<Payment[]>(Write(cards.Where(each => each.Digits != "")))[0], cards[0]);
+        Equal(Read<Payment[]>(Write(cards.ToHashSet()))[0], cards[1]);
+        Equal(Read<Dictionary<string, Payment>>(Write(new { Last = cards[0] }))["last"], cards[0]);
+        Equal(Write(new { Refund = new Cash() }), """{"refund":{"refundKind":-1}}""");
+        Equal(Read<IRefund>("""{"euros": 5, "refund_kind": "voucher"}"""), new Voucher(5));
         Equal(Read<Payment>("""{"digits": "4111", "$type": "card"}"""), new Card("4111"));
     }
 
@@ -119,7 +143,9 @@ internal static class DeclaredValues
 
     private static string Write(object value) => Values.Default.ToJson(value, "value").GetRawText();
 
+    [JsonPolymorphic(TypeDiscriminatorPropertyName = "refundKind")]
     [JsonDerivedType(typeof(Voucher), "voucher")]
+    [JsonDerivedType(typeof(Cash), -1)]
     private interface IRefund;
 
     private sealed record Line(decimal UnitPrice);
@@ -131,6 +157,8 @@ internal static class DeclaredValues
     private sealed record Card(string Digits) : Payment;
 
     private sealed record Transfer(int BankCode) : Payment;
+
+    private sealed record Cash : IRefund;
 
     private sealed record Voucher(int Euros) : IRefund;
 }

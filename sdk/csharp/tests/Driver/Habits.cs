@@ -46,6 +46,7 @@ internal static class Habits
         await ExactValues.RunAllAsync();
         DeclaredValues.Run();
         await DeclaredValues.ReplayWithSetsAsync();
+        await DeclaredValues.UnnamedAnswersAsync();
         await Operations.SilentReplayAsync();
         await ExplicitForms.RunAllAsync();
         await LoopRounds.RunAllAsync();

@@ -27,7 +27,7 @@ internal static class CallInput
     {
         var json = RowValue.Of(values.ForDigests, value, "input").Result;
         var literal = Of(json);
-        return values.ForDigests.Sorted(json, value) is { } sorted
+        return values.ForDigests.SentFormOf(json, value) is { } sorted
             ? new(Of(JsonElement.Parse(sorted, Values.Reading)), literal)
             : new(literal, literal);
     }

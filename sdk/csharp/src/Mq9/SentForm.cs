@@ -7,13 +7,15 @@ using System.Text.Json.Serialization.Metadata;
 
 namespace Mq9;
 
-/// <summary>Gives the items of unordered sets a fixed order in JSON.</summary>
+/// <summary>Sorts the unordered sets in JSON, and lets each derived type name itself.</summary>
 /// <remarks>
 /// The order of a set can differ between processes, and a replay would take the same payload for
 /// another one. This walks through the JSON beside its value, because a converter for sets would
 /// turn off options of the program, such as its <c>JsonNumberHandling</c>.
 /// </remarks>
-internal sealed class UnorderedSets(JsonSerializerOptions options)
+/// <param name="options">Describe the types.</param>
+/// <param name="writerOf">The contract that writes the discriminator of a type, or its own.</param>
+internal sealed class SentForm(JsonSerializerOptions options, Func<Type, JsonTypeInfo> writerOf)
 {
     private static readonly Type[] Definitions =
     [
@@ -24,7 +26,7 @@ internal sealed class UnorderedSets(JsonSerializerOptions options)
     ];
 
     /// <summary>Returns the new JSON of a value, or null if it stays as it is.</summary>
-    public string? Sorted(JsonElement json, object? value)
+    public string? Of(JsonElement json, object? value)
     {
         // A reference must stay behind the object that it names.
         if (options.ReferenceHandler == ReferenceHandler.Preserve)
@@ -45,7 +47,7 @@ internal sealed class UnorderedSets(JsonSerializerOptions options)
                 json,
                 entries
             ),
-            (JsonValueKind.Object, JsonTypeInfoKind.Object, _) => InMembers(json, value, contract),
+            (JsonValueKind.Object, JsonTypeInfoKind.Object, _) => InObject(json, value, contract),
             _ => null,
         };
     }
@@ -66,6 +68,12 @@ internal sealed class UnorderedSets(JsonSerializerOptions options)
             .ThenBy(item => item.ValueKind)
             .Select(item => item.GetRawText());
 
+    /// <summary>A type can have several bases. The key of the declared one comes first.</summary>
+    private static bool HasDiscriminator(JsonElement json, JsonTypeInfo contract) =>
+        json.EnumerateObject()
+            .Take(1)
+            .Any(first => !contract.Properties.Any(member => first.NameEquals(member.Name)));
+
     private string? InItems(JsonElement json, IEnumerable items)
     {
         var isUnordered = IsUnordered(items.GetType());
@@ -76,7 +84,7 @@ internal sealed class UnorderedSets(JsonSerializerOptions options)
             var listed = items.Cast<object?>().ToList();
             edited = JsonEdits.WithItems(
                 json,
-                (item, index) => Sorted(item, listed.ElementAtOrDefault(index))
+                (item, index) => Of(item, listed.ElementAtOrDefault(index))
             );
         }
         if (!isUnordered)
@@ -92,8 +100,35 @@ internal sealed class UnorderedSets(JsonSerializerOptions options)
         var rest = entries.GetEnumerator();
         return JsonEdits.WithFields(
             json,
-            (key, item) => (key, rest.MoveNext() ? Sorted(item, rest.Value) : null)
+            (key, item) => (key, rest.MoveNext() ? Of(item, rest.Value) : null)
         );
+    }
+
+    /// <summary>
+    /// The serializer omits the discriminator where the declared type is the derived one, as in an
+    /// anonymous object. A receiver that declares the base would then lose the derived fields.
+    /// </summary>
+    private string? InObject(JsonElement json, object value, JsonTypeInfo contract)
+    {
+        var edited = InMembers(json, value, contract);
+        var union = writerOf(contract.Type).PolymorphismOptions;
+        var name = union
+            ?.DerivedTypes.FirstOrDefault(each => each.DerivedType == contract.Type)
+            .TypeDiscriminator;
+        if (
+            name is null
+            || HasDiscriminator(json, contract)
+            || json.TryGetProperty(union!.TypeDiscriminatorPropertyName, out _)
+        )
+        {
+            return edited;
+        }
+        var key = JsonEdits.Quoted(union.TypeDiscriminatorPropertyName);
+        var named = name is string text
+            ? $"{key}:{JsonEdits.Quoted(text)}"
+            : FormattableString.Invariant($"{key}:{name}");
+        var separator = json.GetPropertyCount() == 0 ? "" : ",";
+        return "{" + named + separator + (edited ?? json.GetRawText())[1..];
     }
 
     private string? InMembers(JsonElement json, object value, JsonTypeInfo contract) =>
@@ -105,7 +140,7 @@ internal sealed class UnorderedSets(JsonSerializerOptions options)
                     ? contract.Properties.FirstOrDefault(each => each.Name == key)
                     : null;
                 var isPlain = member is { Get: not null, CustomConverter: null };
-                return (key, isPlain ? Sorted(item, member!.Get!(value)) : null);
+                return (key, isPlain ? Of(item, member!.Get!(value)) : null);
             }
         );
 }
