@@ -594,6 +594,11 @@ class ClusterNode:
         return config.replication_factor if config is not None else 1
 
     @property
+    def min_in_sync(self) -> int:
+        config = self.session.config
+        return config.min_in_sync if config is not None else 1
+
+    @property
     def cluster_id(self) -> str:
         return self.session.cluster_id.hex()
 
