@@ -40,6 +40,9 @@ class ClusterNode(Protocol):
     @property
     def replication_factor(self) -> int: ...
 
+    @property
+    def min_in_sync(self) -> int: ...
+
     def leader(self, slot: int) -> str: ...
 
     def partition(self, slot: int) -> Partition | None: ...
@@ -87,6 +90,11 @@ class Brokers:
     def replicas(self) -> int:
         """The number of brokers that should have a copy of each mailbox."""
         return self._node.replication_factor if self._node is not None else 1
+
+    @property
+    def min_in_sync(self) -> int:
+        """The least number of brokers that have a record when its producer gets the reply."""
+        return self._node.min_in_sync if self._node is not None else 1
 
     def addresses(self) -> list[BrokerAddress]:
         """Return the addresses of all brokers that serve Kafka clients."""

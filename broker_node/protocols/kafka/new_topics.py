@@ -19,7 +19,7 @@ from broker_node.core import wait
 from broker_node.protocols.kafka.batches import Refusal
 from broker_node.protocols.kafka.brokers import Brokers
 from broker_node.protocols.kafka.client import KafkaClient
-from broker_node.protocols.kafka.configs import UNLIMITED_RETENTION, topic_configs
+from broker_node.protocols.kafka.configs import MIN_IN_SYNC, UNLIMITED_RETENTION, topic_configs
 from broker_node.protocols.kafka.messages import (
     CreatedTopic,
     CreateTopicsRequest,
@@ -175,13 +175,20 @@ class NewTopics:
             raise Refusal(ErrorCode.INVALID_REPLICATION_FACTOR, text)
 
     def _check_configs(self, topic: NewTopic) -> None:
-        """Raise Refusal for a setting that differs from the behaviour of a mailbox."""
-        actual = topic_configs(self._broker.settings, topic.name)
+        """Raise Refusal for a setting that a new mailbox does not fulfil."""
+        settings, min_in_sync = self._broker.settings, self._brokers.min_in_sync
+        actual = topic_configs(settings, topic.name, min_in_sync)
         for name, value in topic.configs:
             if name not in actual:
                 text = f"the setting {name[:_QUOTED_CHARS_MAX]} is not supported"
                 raise Refusal(ErrorCode.INVALID_CONFIG, text)
-            if value != actual[name]:
+            if name == "retention.ms" and settings.default_ttl_s:
+                text = f"{name} is not supported: with --default-ttl-s, each new topic expires"
+                raise Refusal(ErrorCode.INVALID_CONFIG, text)
+            if name == MIN_IN_SYNC:  # More copies than a client demands do no harm.
+                if value not in [str(copies) for copies in range(1, min_in_sync + 1)]:
+                    raise Refusal(ErrorCode.INVALID_CONFIG, f"{name} can be at most {min_in_sync}")
+            elif value != actual[name]:
                 raise Refusal(ErrorCode.INVALID_CONFIG, f"{name} can only be {actual[name]}")
 
 

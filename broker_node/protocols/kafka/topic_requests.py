@@ -238,7 +238,7 @@ class TopicRequests:
         elif code := await self._check_exists(client, name):
             return ResourceConfigs(code, None, kind, name, [])
         else:
-            values = topic_configs(self._broker.settings, name)
+            values = topic_configs(self._broker.settings, name, self._brokers.min_in_sync)
         configs = [Config(key, value) for key, value in values.items() if not keys or key in keys]
         return ResourceConfigs(ErrorCode.NONE, None, kind, name, configs)
 

@@ -56,6 +56,7 @@ def test_librdkafka_creates_and_describes(start_server: MakeServer) -> None:
         (NewTopic("refused", assignments=[ReplicaAssignment(0, [1])]), "assignments"),
         (NewTopic("refused", configs=[NewConfig("cleanup.policy", "compact")]), "cleanup.policy"),
         (NewTopic("refused", configs=[NewConfig("retention.ms", "1000")]), "retention.ms"),
+        (NewTopic("refused", configs=[NewConfig("min.insync.replicas", "2")]), "min.insync"),
         (NewTopic("refused", configs=[NewConfig("segment.ms", None)]), "segment.ms"),
     ],
 )
@@ -67,6 +68,14 @@ def test_setting_is_refused_by_name(
         assert result.error
         assert setting in str(result.text)
         assert metadata(client, topic.name).error == MISSING
+
+
+def test_topic_that_expires_promises_no_retention(start_server: MakeServer) -> None:
+    with RawKafka(start_server(kafka_port=0, default_ttl_s=3600).kafka_address) as client:
+        forever = NewTopic("orders", configs=[NewConfig("retention.ms", "-1")])
+        assert "--default-ttl-s" in str(create(client, forever).text)
+        durable = NewTopic("orders", configs=[NewConfig("min.insync.replicas", "1")])
+        assert not create(client, durable).error
 
 
 def test_log_names_the_command_of_the_manual_once(start_server: MakeServer) -> None:

@@ -58,7 +58,9 @@ async def test_each_broker_creates_topics_and_reports_all_groups(balancer: Round
     def check() -> None:
         for number, broker in enumerate(balancer.cluster.running):
             with RawKafka(broker.kafka_address) as client:
-                assert create(client, kafka.NewTopic(f"new-{number}", 1, 3)).error == ErrorCode.NONE
+                two_copies = [kafka.NewConfig("min.insync.replicas", "2")]
+                topic = kafka.NewTopic(f"new-{number}", 1, 3, configs=two_copies)
+                assert create(client, topic).error == ErrorCode.NONE
                 assert (
                     create(client, kafka.NewTopic("new-0")).error == ErrorCode.TOPIC_ALREADY_EXISTS
                 )
