@@ -1,0 +1,121 @@
+"""A tool that a node calls gets its own result in a replay, whatever its arguments and results."""
+
+from __future__ import annotations
+
+import secrets
+from typing import Annotated, Any
+
+import pytest
+from langchain_core.tools import InjectedToolArg, ToolException, tool
+from langgraph.types import RetryPolicy
+
+from mq9.integrations.langgraph import graph_worker
+from mq9.testing import simulate
+from tests.integrations.frameworks.test_approved_calls import graph_of
+from tests.integrations.frameworks.test_inner_calls import Writer, notices, stopping
+
+pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+
+
+class Page:
+    """Has no JSON schema."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+
+@pytest.mark.parametrize("is_injected", [False, True])
+async def test_each_item_gets_its_own_result(is_injected: bool) -> None:
+    names, read, stop = ["a", "b"], [], stopping()
+
+    @tool
+    def title(page: Page, user: Annotated[dict[str, Any], InjectedToolArg]) -> str:
+        """Reads."""
+        read.append(page.name + user["name"])
+        return read[-1]
+
+    def node(_: Any) -> None:
+        names.reverse()
+        for name in names:
+            page, user = ("", name) if is_injected else (name, "")
+            given = {"page": Page(page), "user": {"name": user, "connection": Page(str(names))}}
+            assert title.invoke(given) == name
+        stop()
+
+    outcome = await simulate(graph_worker(graph_of(node)), "go")
+    assert outcome.state == "completed", outcome.reason
+    assert read == ["b", "a"]
+
+
+@pytest.mark.parametrize(("value", "runs"), [(({"rows": [(1, "a")]},), 1), ("half \ud800", 2)])
+async def test_replay_gets_an_equal_result(value: Any, runs: int) -> None:
+    calls, results, stop = [], [], stopping()
+
+    @tool
+    def query() -> Any:
+        """Reads."""
+        calls.append(True)
+        return value
+
+    def node(_: Any) -> None:
+        results.append(query.invoke({}))
+        stop()
+
+    await simulate(graph_worker(graph_of(node)), "go")
+    assert (results, len(calls)) == ([value, value], runs)
+
+
+@pytest.mark.parametrize("raises", [False, True])
+async def test_retry_repeats_a_failed_tool_or_says_why_not(
+    raises: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    states = ["down", "up"]
+
+    @tool
+    def ping() -> str:
+        """Reads."""
+        if (state := states.pop(0)) == "down" and raises:
+            raise ToolException(state)
+        return state
+
+    def node(_: Any) -> None:
+        if ping.invoke({"type": "tool_call", "name": "ping", "id": "1", "args": {}}).text != "up":
+            raise ConnectionError
+
+    ping.handle_tool_error = True
+    graph = graph_of(node, retry_policy=RetryPolicy(initial_interval=0, jitter=False))
+    outcome = await simulate(graph_worker(graph), "go")
+    assert outcome.state == ("completed" if raises else "failed")
+    assert ("tools_with_steps" in notices(caplog)) != raises
+
+
+@pytest.mark.parametrize("has_time", [False, True])
+async def test_loop_saves_each_summary_once_for_its_item(has_time: bool) -> None:
+    writer, pages, stop = Writer(), ["a", "b", "c"], stopping(2)
+    saved: list[tuple[str, str]] = []
+
+    @tool
+    async def save(page: str, summary: str) -> None:
+        """Writes."""
+        saved.append((page, summary[0]))
+
+    async def node(_: Any) -> None:
+        for page in pages[0 if has_time else len(saved) :]:
+            reply = await writer.ainvoke(f"{page} 1{secrets.token_hex() * has_time}")
+            await save.ainvoke({"page": page, "summary": reply.text})
+            stop()
+
+    await simulate(graph_worker(graph_of(node)), "go")
+    assert saved == [(each, each) for each in pages]
+
+
+async def test_batch_in_a_node_with_async_ends(caplog: pytest.LogCaptureFixture) -> None:
+    writer, results, stop = Writer(), [], stopping()
+
+    async def node(_: Any) -> None:
+        results.append([each.text for each in writer.batch(["a", "b"])])
+        stop()
+
+    await simulate(graph_worker(graph_of(node)), "go")
+    assert results == [sorted(writer.texts)] * 2
+    assert "abatch" in notices(caplog)
