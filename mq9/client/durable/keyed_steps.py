@@ -29,7 +29,7 @@ from mq9.client.inspection.answer_use import AnswerUse
 from mq9.client.replay.calls import Call, Mismatch
 from mq9.client.replay.journal import ANSWER, CHECKPOINT, STEP, Record, Row
 from mq9.client.replay.notices import Notice
-from mq9.client.replay.positions import Positions
+from mq9.client.replay.positions import SERIES_CHARS, Positions, wording_of
 from mq9.client.replay.reports import UNDONE, UNUSED
 from mq9.client.runs.history import digest
 from mq9.client.runs.row_writer import Write
@@ -231,7 +231,7 @@ class KeyedSteps:
 
     def _place(self, call: Call, step: StepKey) -> None:
         """Give a call the key of its record, or else a place that no record has."""
-        call.work = self._series_digest(step.series)
+        call.work = self._work_of(step)
         call.place = self._positions.free_place(step.position)
         if (record := self._record_for(step, notifies=True)) is not None:
             call.input = record.input
@@ -245,9 +245,9 @@ class KeyedSteps:
         record = self._positions.latest_at(step.position)
         if record is None or record.ended is None or record.is_claimed or record.began.name != name:
             return None
-        if self._positions.is_reliable(record, step.position, self._series_digest(step.series)):
+        if self._positions.is_reliable(record, step.position, self._work_of(step)):
             if notifies:
-                self.notify(step.name, "by order", _BY_ORDER)
+                self.notify_of_position(step.name)
             return record
         if notifies:
             self.notify(step.name, "unmatched", _UNMATCHED)
@@ -259,9 +259,10 @@ class KeyedSteps:
         prefix = f"{scope}\n".encode(errors="replace") if scope else b""
         return stored_name(run.secret, name), run.digests.of(key.encode(errors="replace"), prefix)
 
-    def _series_digest(self, series: str) -> str:
-        """Return a series as the field `work` of a record, which no rule reads for these steps."""
-        return digest(self._run.secret, series.encode(errors="replace"))[:6]
+    def _work_of(self, step: StepKey) -> str:
+        """Return the series and the wording as the field `work`, which only `Positions` reads."""
+        texts = (each.encode(errors="replace") for each in (step.series, wording_of(step.key)))
+        return "".join(digest(self._run.secret, each)[:SERIES_CHARS] for each in texts)
 
     @cached_property
     def _positions(self) -> Positions:
@@ -321,6 +322,10 @@ class KeyedSteps:
     def notify(self, name: str, code: str, text: str) -> None:
         """See `notify_task`."""
         notify_task(self._task, name, code, text)
+
+    def notify_of_position(self, name: str) -> None:
+        """Give the notice for a call that has got the response to another prompt."""
+        self.notify(name, "by order", _BY_ORDER)
 
     async def pause_for_unused(self, name: str, key: str, detail: str) -> None:
         """Pause the task if this step has finished, because the present code cannot reach it."""
@@ -471,7 +476,7 @@ class KeyedSteps:
             run.become_durable()
             call = run.describe(STEP, step.name, step.key.encode(errors="replace"))
             call.keyed = call.optional = True
-            call.work = self._series_digest(step.series)
+            call.work = self._work_of(step)
             call.place = self._positions.free_place(step.position)
             async with run.begin(call, is_repeatable=True) as opened:
                 if opened.is_new:

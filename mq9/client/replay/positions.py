@@ -1,7 +1,8 @@
 """Decides whether a framework's call with an unknown key may take the record at its position.
 
 A *position* is a scope, a space, and the number of a call in that scope. A *series* names the calls
-that look alike apart from their texts, such as one summary for each page. No IO.
+that look alike apart from their texts, such as one summary for each page. The *wording* of a
+call is its text without times, ids and other words with a digit. No IO.
 
 A prompt can differ because it has the time, or because it is about another item. So the position
 counts only if nothing suggests another item, or if the task has relied on the record.
@@ -9,11 +10,21 @@ counts only if nothing suggests another item, or if the task has relied on the r
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Callable
 from itertools import count, takewhile
+from typing import Final
 
 from mq9.client.replay.journal import ANSWER, STEP, Journal, Record
+
+SERIES_CHARS: Final = 6  # The field `work` has so many for the series, and then for the wording.
+_WORD: Final = re.compile(r"[\w-]+")
+
+
+def wording_of(text: str) -> str:
+    """Return the words of a text that have only letters."""
+    return " ".join(filter(str.isalpha, _WORD.findall(text)))
 
 
 class Positions:
@@ -62,7 +73,7 @@ class Positions:
     def _place(self, position: str, earlier_calls: int) -> int:
         return self._number_for(f"{position}/{earlier_calls}" if earlier_calls else position)
 
-    def is_reliable(self, record: Record, position: str, series: str) -> bool:
+    def is_reliable(self, record: Record, position: str, work: str) -> bool:
         """Whether the finished record at a position belongs to a call whose key has changed."""
         if record.began.id < self.last_question:
             return True  # A person may have approved its text.
@@ -73,7 +84,9 @@ class Positions:
             name != record.began.name and last > record.began.id
             for name, last in self._last_by_name.items()
         )
-        return has_acted or all(each.began.work != series for each in others)
+        has_look_alikes = any(each.began.work.startswith(work[:SERIES_CHARS]) for each in others)
+        # A loop over pending items begins with another item after it has acted on the first ones.
+        return not has_look_alikes or (has_acted and record.began.work == work)
 
     def _in_scope(self, position: str) -> list[Record]:
         scope = position.rpartition(" ")[0]

@@ -592,6 +592,7 @@ class AgentRun:
             earlier = self.steps.finished_at(step.position)
             # Of several runs of one agent, the one at this position can be about another item.
             if earlier is not None and self.steps.finished_at(f"{series} 1") is None:
+                self.steps.notify_of_position(_NESTED)
                 return earlier.input
             if earlier is not None:
                 self.steps.notify(_NESTED, "unmatched", _NEW_AGENT)

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import hashlib
-import json
 import threading
 import time
 from collections import defaultdict
@@ -21,22 +20,21 @@ from functools import cache, partial, wraps
 from itertools import count
 from typing import Any, Final
 
+from langchain_core.messages import ToolMessage
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langchain_core.tools import BaseTool
-from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
-from pydantic_core import to_jsonable_python
 
 from mq9.adapters import StepKey, observed_call, running_loop
 from mq9.integrations.durable.agent_run import AgentRun, setting, tool_step
 from mq9.integrations.durable.inner_calls import outer_step
-from mq9.integrations.langgraph.checkpoints import decode, encode
 from mq9.integrations.langgraph.effects import NODE, Effects, tool_messages_in
 from mq9.integrations.langgraph.node_responses import NodeResponses
+from mq9.integrations.langgraph.tool_values import arguments_in, result_in, stored_form
 from mq9.integrations.langgraph.tools import is_step_of_node, is_subtask
 
 BLOCKS: Final = (
     "{name} blocks the worker's event loop, so it is stored only when its node awaits or ends, and "
-    "a crash before that repeats it: use `ainvoke` in a node with `async`"
+    "a crash before that repeats it: use `ainvoke` or `abatch` in a node with `async`"
 )
 _WAITS: Final = (
     "{name} waits, makes steps or runs a graph, so a replay runs it again, with the stored calls "
@@ -49,11 +47,14 @@ _DIFFERS: Final = (
     "{name} differs from the finished call of an earlier run, so it runs too. If an argument has "
     "the time or a random id, take it from `task.now()` or `task.uuid()`"
 )
+_FAILS: Final = (
+    "a node has failed with the stored result of {name}, and its retries get that result too: if "
+    "the tool must run each time, name it in `tools_with_steps`"
+)
 # The event loop can be waiting for the calling thread, as after `batch` in a node with `async`.
 _BLOCKED_S: Final = 2.0
 _SCRATCHPAD: Final = "__pregel_scratchpad"  # in the configuration of a node
 _COUNTERS: Final = ("interrupt_counter", "subgraph_counter", "call_counter")
-_serde: Final = JsonPlusSerializer()
 
 current_tools: Final[ContextVar[DirectTools | None]] = ContextVar("direct_tools", default=None)
 # The node of the running tool, and the place of the calls inside it.
@@ -76,6 +77,7 @@ class _Entry:
     """The calls that a node or a tool has made since it began."""
 
     call_count: int = 0
+    replayed: str = ""  # The step name of the latest call, if it has got a stored result.
     # By name and arguments: the numbers of the calls that have not failed.
     numbers: defaultdict[str, set[int]] = dataclasses.field(
         default_factory=lambda: defaultdict(set)
@@ -92,11 +94,29 @@ class DirectTools:
         # By node and key: the results of this run, which can enter a node several times.
         self.results: defaultdict[str, dict[str, Any]] = defaultdict(dict)
         self._running: set[str] = set()  # The places of nodes and tools.
+        self._overdue: threading.Event | None = None  # The blocked loop sets it when it runs again.
+
+    def is_loop_blocked(self) -> bool:
+        """Whether the caller must not wait for the event loop, which may be waiting for it."""
+        loop, overdue = self.run.steps.loop, self._overdue
+        if running_loop() is loop or not (overdue is None or overdue.is_set()):
+            return True
+        has_run = threading.Event()
+        loop.call_soon_threadsafe(has_run.set)
+        if has_run.wait(_BLOCKED_S):
+            return False
+        self._overdue = has_run
+        return True
 
     def on_running(self, place: str) -> None:
         with self.lock:
             self._running.add(place)
             self._set_hurry()
+
+    def on_failed(self, node: str) -> None:
+        """Explain why the retries of a node may never succeed."""
+        if (entry := self.entries.get(node)) is not None and entry.replayed:
+            self.run.steps.notify(entry.replayed, "fails again", _FAILS)
 
     def on_left(self, place: str, *, has_finished: bool = False) -> None:
         with self.lock:
@@ -123,9 +143,10 @@ class _Call:
     ) -> None:
         self._tools, self._steps, self._node = tools, tools.run.steps, node
         self._name, self._id = tool.name, options.get("tool_call_id")
-        place, arguments = place_in(node), _arguments_in(tool, given)
+        place, arguments = place_in(node), arguments_in(tool, given)
         with tools.lock:
-            entry = tools.entries[place]
+            entry = self._entry = tools.entries[place]
+            entry.replayed = ""
             self._numbers = entry.numbers[f"{tool.name} {arguments}"]
             self._number = next(each for each in count() if each not in self._numbers)
             self._numbers.add(self._number)
@@ -172,7 +193,8 @@ class _Call:
     def result_in(self, stored: dict[str, Any]) -> Any:
         """Return a stored result as the answer to this call."""
         _on_finished()
-        result = stored["text"] if "text" in stored else decode(_serde, stored["encoded"])
+        self._entry.replayed = self._step.name
+        result = result_in(stored)
         for message in tool_messages_in(result):
             if self._id is not None and message.tool_call_id == stored.get("id"):
                 message.tool_call_id = self._id
@@ -204,8 +226,13 @@ class _Call:
 
     def to_store(self, result: Any) -> dict[str, Any] | None:
         """Return the stored form of a new result, or None if a replay must run the tool again."""
+        if isinstance(result, ToolMessage) and result.status == "error":
+            # `handle_tool_error` has replaced an exception, and a failed call runs again.
+            self._numbers.discard(self._number)
+            self._tools.responses.on_interrupted(self._place)
+            return None
         _on_finished()
-        stored = None if self._observed.has_own_calls else _stored_form(result)
+        stored = None if self._observed.has_own_calls else stored_form(result)
         if stored is None:
             if not self._observed.has_own_calls:
                 self._steps.notify(self._step.name, "unstored", _UNSTORED)
@@ -217,20 +244,17 @@ class _Call:
         self._tools.responses.on_finished(self._place)
         return stored
 
-    async def store(self, stored: dict[str, Any], has_begun: threading.Event | None = None) -> None:
-        if has_begun is not None:
-            has_begun.set()
+    async def store(self, stored: dict[str, Any]) -> None:
         await self._tools.effects.save()
         await self._steps.add_step(self._step, stored, time.monotonic() - self._started_s)
 
     def store_from_thread(self, stored: dict[str, Any]) -> None:
         """Store a result, and wait for its row unless the event loop is blocked."""
-        has_begun = threading.Event()
-        row = self._steps.store_later(self.store(stored, has_begun))
-        if running_loop() is not self._steps.loop and has_begun.wait(_BLOCKED_S):
-            row.result()
-        else:
+        row = self._steps.store_later(self.store(stored))
+        if self._tools.is_loop_blocked():
             self._steps.notify(self._step.name, "blocks", BLOCKS)
+        else:
+            row.result()
 
     def run(self, work: Callable[..., Any]) -> Any:
         """Return the stored result, or that of `work`, which gets the keywords."""
@@ -268,52 +292,6 @@ class _Call:
 def _on_finished() -> None:
     if (outer := outer_step.get()) is not None:
         outer.on_tool_finished()
-
-
-def _arguments_in(tool: BaseTool, given: Any) -> str:
-    """Return the arguments as JSON, without injected objects, which differ in each run."""
-    if isinstance(given, dict):
-        declared = tool.args
-        given = {
-            str(name): value
-            for name, value in given.items()
-            if name in declared or isinstance(value, str | int | float)
-        }
-    return json.dumps(_plain(given), sort_keys=True)
-
-
-def _plain(value: Any) -> Any:
-    """Return JSON data for an argument, without consuming an iterator."""
-    if isinstance(value, dict):
-        return {str(name): _plain(each) for name, each in value.items()}
-    if isinstance(value, list | tuple):
-        return [_plain(each) for each in value]
-    if isinstance(value, set | frozenset):
-        return sorted(map(repr, value))
-    if isinstance(value, Iterator):
-        return type(value).__name__
-    try:
-        return to_jsonable_python(value, fallback=_class_name, bytes_mode="base64")
-    except ValueError:
-        return _class_name(value)
-
-
-def _class_name(value: Any) -> str:
-    return type(value).__name__
-
-
-def _stored_form(result: Any) -> dict[str, Any] | None:
-    """Return a result as its row has it, or None if a replay would get something else."""
-    if type(result) is str:
-        return {"text": result}  # People and the content policy can read it.
-    try:
-        encoded = encode(_serde, result, as_text=True)
-        copy = decode(_serde, encoded)
-        is_same = type(copy) is type(result) or (type(result), type(copy)) == (tuple, list)
-        is_whole = is_same and (copy == result or encode(_serde, copy, as_text=True) == encoded)
-    except Exception:  # noqa: BLE001  # The classes of the program can raise anything.
-        return None
-    return {"encoded": encoded} if is_whole else None
 
 
 def _call_of(tool: BaseTool, given: Any, options: dict[str, Any]) -> _Call | None:

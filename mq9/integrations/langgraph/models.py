@@ -79,7 +79,7 @@ class _Call:
         self.is_open = True
         self.has_step = False
         self.is_unread = True  # Its response has neither ended nor failed.
-        self.began_on_loop = running_loop() is run.steps.loop
+        self.may_block_loop = running_loop() is run.steps.loop
         self.run, self.response = run, response
         self.node: str = metadata.get(NODE, "")
         self.prompt = Prompt("")
@@ -234,10 +234,10 @@ class _Call:
     def _can_wait(self) -> bool:
         """Whether the call can wait for its step.
 
-        It cannot if an async node has called `invoke`. That blocks the event loop of the step, and
-        the callbacks run on another loop.
+        It cannot if an async node has called `invoke` or `batch`. That blocks the event loop of the
+        step, and the callbacks run on another loop.
         """
-        return not self.began_on_loop or running_loop() is self.run.steps.loop
+        return not self.may_block_loop or running_loop() is self.run.steps.loop
 
 
 def _show(chunk: Any, output: AgentOutput) -> None:
@@ -322,11 +322,16 @@ class ModelSteps(BaseCallbackHandler):
 
     def stored_blocking(self, run_id: UUID, messages: list[BaseMessage]) -> ChatResult | None:
         """Like `stored`, for a caller without `async`."""
-        if running_loop() is not self.run.steps.loop:
+        if not self.tools.is_loop_blocked():
             return _on_loop(self.run, self.stored(run_id, messages)).result()
+        with self.tools.lock:  # `batch` has several threads.
+            return self._stored_without_loop(run_id, messages)
+
+    def _stored_without_loop(self, run_id: UUID, messages: list[BaseMessage]) -> ChatResult | None:
         call = self._identified(run_id, messages)
         if call is None:
             return None
+        call.may_block_loop = True
         if call.is_open:
             call.response.value = self.run.take_response(call.scope, call.prompt)
         if call.response.value is not None:
@@ -390,6 +395,8 @@ class ModelSteps(BaseCallbackHandler):
         for call in self._streams.pop(node, ()):
             if call.is_unread and is_question(error):
                 call.keep_chunks()
+        if self._responses.is_own_failure(error):
+            self.tools.on_failed(node)
         self._responses.on_raised(node, error)
         self.tools.on_left(node)
 

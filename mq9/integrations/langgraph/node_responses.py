@@ -79,6 +79,8 @@ class NodeResponses:
         if not reusable:
             return False
         earlier = next((each for each in reusable if each.prompt == response.prompt), reusable[0])
+        if earlier.prompt != response.prompt:
+            self._steps.notify_of_position("model")
         reusable.remove(earlier)
         response.position, response.value = earlier.position, earlier.value
         return True
@@ -90,16 +92,19 @@ class NodeResponses:
     def on_interrupted(self, node: str) -> None:
         self._keep_for_this_run(node, self._current.pop(node, []))
 
+    def is_own_failure(self, error: BaseException) -> bool:
+        """Whether the code of a node has failed, perhaps because of what its calls returned."""
+        is_failure = isinstance(error, Exception) and not isinstance(
+            error, GraphBubbleUp | RetryLater | Mq9Error
+        )
+        return is_failure and not (is_question(error) or self._run.failures.is_of_call(error))
+
     def on_raised(self, node: str, error: BaseException) -> None:
         """Decide which responses the node gets again. Any thread can call this."""
         if is_question(error):
             self.on_interrupted(node)
             return
-        is_failure = isinstance(error, Exception) and not isinstance(
-            error, GraphBubbleUp | RetryLater | Mq9Error
-        )
-        blames_responses = is_failure and not self._run.failures.is_of_call(error)
-        for ref, value in self._on_failed(node, blames_responses=blames_responses):
+        for ref, value in self._on_failed(node, blames_responses=self.is_own_failure(error)):
             self._steps.store_later(self._steps.add_checkpoint(ref, value))
 
     def _on_failed(self, node: str, *, blames_responses: bool) -> list[tuple[int, Any]]:

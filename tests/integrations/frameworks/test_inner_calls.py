@@ -263,7 +263,9 @@ def openai_pair(pay: Any, after: Any, ledger: Ledger, **options: Any) -> Any:
 @pytest.mark.parametrize(
     ("pair", "streams"), [(pydantic_pair, False), (openai_pair, False), (openai_pair, True)]
 )
-async def test_agent_in_a_tool_refunds_once(pair: Any, streams: bool, prompt: Any) -> None:
+async def test_agent_in_a_tool_refunds_once(
+    pair: Any, streams: bool, prompt: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     paid, texts, stop = [], [], stopping(1, 4)
 
     def pay(ledger: Ledger) -> None:
@@ -285,6 +287,7 @@ async def test_agent_in_a_tool_refunds_once(pair: Any, streams: bool, prompt: An
     assert (outcome.result, paid) == (1, [7])
     assert texts[0] == texts[1] != texts[2]
     assert "tool refund" in [each.name for each in outcome.steps]
+    assert ("at its position" in notices(caplog)) == (prompt is not str)
 
 
 @pytest.mark.parametrize("framework", ["pydantic", "openai"])
