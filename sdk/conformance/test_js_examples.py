@@ -63,6 +63,18 @@ class Worker:
         self._start()
 
 
+async def crash_at_each_wait(worker, models, client, task):
+    """Kill the worker during each request, and at the question, which then gets a yes."""
+    for request in REQUESTS:
+        await anyio.to_thread.run_sync(models.wait_for, lambda label=request: label in models.calls)
+        await worker.crash(client)
+        if request == "model 1":
+            question = await next_question(task)
+            assert question.value == {"approve": "refund", "arguments": {"order": 7}}
+            await worker.crash(client)
+            assert await task.answer(True, question=question)
+
+
 @pytest.mark.parametrize("example", ["openai", "mastra"])
 async def test_js_example_repeats_no_finished_call(
     project: Path, example: str, start_server: MakeServer, tmp_path: Path
@@ -78,16 +90,7 @@ async def test_js_example_repeats_no_finished_call(
                 await client.mailbox_create("support", exist_ok=True)
                 look_up = [("lookUp", {"order": 7}), ("lookUp", {"order": 8})]
                 task = await client.submit("support", plan(look_up, [("refund", {"order": 7})]))
-                for request in REQUESTS:
-                    await anyio.to_thread.run_sync(
-                        models.wait_for, lambda label=request: label in models.calls
-                    )
-                    await worker.crash(client)
-                    if request == "model 1":
-                        question = await next_question(task)
-                        assert question.value == {"approve": "refund", "arguments": {"order": 7}}
-                        await worker.crash(client)
-                        assert await task.answer(True, question=question)
+                await crash_at_each_wait(worker, models, client, task)
                 result = await task.result(timeout_s=120)
                 status = await task.status()
                 output = "".join([part.text async for part in task.stream()])
