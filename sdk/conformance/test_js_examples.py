@@ -34,7 +34,8 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     shutil.copytree(built / "examples", folder, dirs_exist_ok=True)
     quiet = ("--ignore-scripts", "--loglevel=error")
     subprocess.run(["npm", "pack", *quiet, "--pack-destination", folder], cwd=built, check=True)
-    install = ["npm", "install", *quiet, "--no-audit", "--no-fund", *folder.glob("*.tgz")]
+    (package,) = folder.glob("*.tgz")
+    install = ["npm", "install", *quiet, "--no-audit", "--no-fund", str(package)]
     subprocess.run(install, cwd=folder, check=True)
     return folder
 

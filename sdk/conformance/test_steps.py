@@ -541,7 +541,8 @@ async def test_is_replaying(client: Any, *, has_step: bool) -> None:
                 await task.answer("yes")
                 break
             places.append(await run.is_replaying())
+        else:
+            await run.finish(None)
         seen.append(places)
-    await run.finish(None)
     await task.result()
     assert seen == [[False], [True, False], [True, True, False]]

@@ -19,7 +19,7 @@ TIMEOUT_S = 60
 _RESULTS = ("function_call_output",)
 
 
-def plan(*turns: list[tuple[str, str]], is_endless: bool = False) -> str:
+def plan(*turns: list[tuple[str, Any]], is_endless: bool = False) -> str:
     return "PLAN " + json.dumps({"turns": turns, "is_endless": is_endless})
 
 
