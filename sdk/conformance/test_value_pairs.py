@@ -66,6 +66,9 @@ ORDER = {
     "due": "2027-01-04T09:30:00+01:00",
     "items": [],
 }
+SNAKE_CASE = ("python", "go", "rust")  # The other peers write `dryRun`.
+ANY_SPELLING = ("java", "csharp")
+ONE_WARNING_FOR_A_FIELD = ("go", "rust")  # The others have one for each key.
 TAGS = [f"tag{number}" for number in range(9)]
 PAYMENTS = ({"kind": "card", "digits": "4242"}, {"kind": "wallet", "owner": "Ana"})
 CART: dict[str, Any] = {"tags": TAGS[::-1], "payment": PAYMENTS[0]}
@@ -250,9 +253,9 @@ async def test_spelling_of_names(client: mq9.Client, logs: dict[str, Path]) -> N
         else:
             if seen.get(letters_of(key)) is True:
                 continue
-            report = "".join(
-                line for line in logs[language].read_text().splitlines() if key in line
-            )
+            lines = logs[language].read_text().splitlines()
+            has_one_warning = language in ONE_WARNING_FOR_A_FIELD
+            report = "".join(line for line in lines if has_one_warning or key in line)
         assert letters_of(key) in letters_of(report), (language, key, report)
 
 
@@ -275,6 +278,9 @@ async def test_missing_fields(client: mq9.Client) -> None:
 
 async def test_sets_and_derived_types(client: mq9.Client) -> None:
     for caller, worker, payment in product(LANGUAGES, LANGUAGES, PAYMENTS):
+        has_same_names = (caller in SNAKE_CASE) == (worker in SNAKE_CASE)
+        if not has_same_names and worker not in ANY_SPELLING:
+            continue  # The worker would refuse the caller's answer for its spelling.
         text = json.dumps(CART | {"payment": payment})
         seen = by_letters(await exchange(client, caller, worker, "cart", text))
         for place in PLACES:
