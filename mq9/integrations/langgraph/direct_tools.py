@@ -3,6 +3,9 @@
 Such a tool runs outside a step, in its caller's thread, so it may wait and make steps. Its result
 is stored when it returns. The key is the node, the name, the arguments, and the count among equal
 calls. It lacks the model's id of the call, because a node that has failed gets new responses.
+
+A node that raises an exception of its own may have failed after a payment, or may be polling. So
+its first retry gets the stored results. Each further failure voids those that no question follows.
 """
 
 from __future__ import annotations
@@ -12,19 +15,20 @@ import dataclasses
 import hashlib
 import threading
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cache, partial, wraps
 from itertools import count
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from langchain_core.messages import ToolMessage
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langchain_core.tools import BaseTool
 
-from mq9.adapters import StepKey, observed_call, running_loop
+from mq9 import RetryLater
+from mq9.adapters import StepKey, chain_of, observed_call, running_loop
 from mq9.integrations.durable.agent_run import AgentRun, setting, tool_step
 from mq9.integrations.durable.inner_calls import outer_step
 from mq9.integrations.langgraph.effects import NODE, Effects, tool_messages_in
@@ -47,10 +51,11 @@ _DIFFERS: Final = (
     "{name} differs from the finished call of an earlier run, so it runs too. If an argument has "
     "the time or a random id, take it from `task.now()` or `task.uuid()`"
 )
-_FAILS: Final = (
-    "a node has failed with the stored result of {name}, and its retries get that result too: if "
-    "the tool must run each time, name it in `tools_with_steps`"
+_RENEWED: Final = (
+    "a node has failed twice after {name}, so the tool runs again, as a poll must. If it must act "
+    "only once, put its effect into `task.step`, and name it in `tools_with_steps`"
 )
+_FAILED_AFTER: Final = 7  # `ref` of the rows with the calls after which their caller failed
 # The event loop can be waiting for the calling thread, as after `batch` in a node with `async`.
 _BLOCKED_S: Final = 2.0
 _SCRATCHPAD: Final = "__pregel_scratchpad"  # in the configuration of a node
@@ -77,7 +82,9 @@ class _Entry:
     """The calls that a node or a tool has made since it began."""
 
     call_count: int = 0
-    replayed: str = ""  # The step name of the latest call, if it has got a stored result.
+    # The calls that have returned, with the places of their results in the journal.
+    finished: dict[str, int] = dataclasses.field(default_factory=dict)
+    failures: list[BaseException] = dataclasses.field(default_factory=list)  # Those of the tools.
     # By name and arguments: the numbers of the calls that have not failed.
     numbers: defaultdict[str, set[int]] = dataclasses.field(
         default_factory=lambda: defaultdict(set)
@@ -87,14 +94,22 @@ class _Entry:
 class DirectTools:
     """The tool calls of all nodes in one run of a graph. Any thread can use it."""
 
-    def __init__(self, run: AgentRun, effects: Effects, responses: NodeResponses) -> None:
+    def __init__(
+        self, run: AgentRun, effects: Effects, responses: NodeResponses, failed: list[list[str]]
+    ) -> None:
         self.run, self.effects, self.responses = run, effects, responses
+        self.failure_counts = Counter(call for calls in failed for call in calls)
+        self.stored_at: dict[str, int] = {}  # By key: the place of the result in the journal.
         self.lock = threading.Lock()
         self.entries: defaultdict[str, _Entry] = defaultdict(_Entry)  # by place
         # By node and key: the results of this run, which can enter a node several times.
         self.results: defaultdict[str, dict[str, Any]] = defaultdict(dict)
         self._running: set[str] = set()  # The places of nodes and tools.
         self._overdue: threading.Event | None = None  # The blocked loop sets it when it runs again.
+
+    @classmethod
+    async def open(cls, run: AgentRun, effects: Effects, responses: NodeResponses) -> Self:
+        return cls(run, effects, responses, await run.steps.checkpoints(_FAILED_AFTER))
 
     def is_loop_blocked(self) -> bool:
         """Whether the caller must not wait for the event loop, which may be waiting for it."""
@@ -113,10 +128,18 @@ class DirectTools:
             self._running.add(place)
             self._set_hurry()
 
-    def on_failed(self, node: str) -> None:
-        """Explain why the retries of a node may never succeed."""
-        if (entry := self.entries.get(node)) is not None and entry.replayed:
-            self.run.steps.notify(entry.replayed, "fails again", _FAILS)
+    def on_raised(self, place: str, error: BaseException) -> None:
+        """Count an exception of a node or a tool for the calls whose results can have caused it."""
+        entry, steps = self.entries.get(place), self.run.steps
+        causes = chain_of(error, with_context=True)
+        if entry is None or any(each in entry.failures for each in causes):
+            return
+        if not (isinstance(error, RetryLater) or self.responses.is_own_failure(error)):
+            return
+        question = steps.last_question_position()
+        if calls := [call for call, at in entry.finished.items() if at >= question]:
+            self.failure_counts.update(calls)
+            steps.store_later(steps.add_checkpoint(_FAILED_AFTER, calls))
 
     def on_left(self, place: str, *, has_finished: bool = False) -> None:
         with self.lock:
@@ -146,14 +169,16 @@ class _Call:
         place, arguments = place_in(node), arguments_in(tool, given)
         with tools.lock:
             entry = self._entry = tools.entries[place]
-            entry.replayed = ""
             self._numbers = entry.numbers[f"{tool.name} {arguments}"]
             self._number = next(each for each in count() if each not in self._numbers)
             self._numbers.add(self._number)
             position = f"tools of {place} {entry.call_count}"
             entry.call_count += 1
         text = f"{place}\n{tool.name}\n{arguments}\n{self._number}"
-        key = hashlib.sha256(text.encode(errors="replace")).hexdigest()[:24]
+        key = self._call = hashlib.sha256(text.encode(errors="replace")).hexdigest()[:24]
+        self._generation = max(tools.failure_counts[self._call] - 1, 0)
+        if self._generation:
+            key, position = f"{key}/{self._generation}", f"{position}/{self._generation}"
         self._step = StepKey(tool_step(tool.name), key, position)
         self._place = f"{place} {key}"
         self._observed = self._steps.observed(key)
@@ -188,12 +213,15 @@ class _Call:
         if (stored := self._tools.results[self._node].get(self._step.key)) is not None:
             return dict(stored)
         record = self._steps.finished(self._step)
-        return None if record is None else self._steps.loaded_result(record)
+        if record is None or record.ended is None:
+            return None
+        self._tools.stored_at[self._step.key] = record.ended.at
+        return self._steps.loaded_result(record)
 
     def result_in(self, stored: dict[str, Any]) -> Any:
         """Return a stored result as the answer to this call."""
         _on_finished()
-        self._entry.replayed = self._step.name
+        self._entry.finished[self._call] = self._tools.stored_at[self._step.key]
         result = result_in(stored)
         for message in tool_messages_in(result):
             if self._id is not None and message.tool_call_id == stored.get("id"):
@@ -206,6 +234,8 @@ class _Call:
         outer = observed_call.get()
         if self._steps.finished_at(self._step.position) is not None:
             self._steps.notify(self._step.name, "differs", _DIFFERS)
+        if self._generation:
+            self._steps.notify(self._step.name, "renewed", _RENEWED)
         self._tools.on_running(self._place)
         try:
             with (
@@ -215,6 +245,8 @@ class _Call:
                 yield
         except BaseException as failure:  # It is raised again.
             self._numbers.discard(self._number)  # The next equal call takes this place.
+            self._entry.failures.append(failure)
+            self._tools.on_raised(self._place, failure)
             self._tools.responses.on_raised(self._place, failure)
             raise
         finally:
@@ -241,6 +273,9 @@ class _Call:
         if self._id is not None:
             stored["id"] = self._id
         self._tools.results[self._node][self._step.key] = stored
+        self._tools.stored_at[self._step.key] = self._entry.finished[self._call] = (
+            self._steps.position
+        )
         self._tools.responses.on_finished(self._place)
         return stored
 

@@ -279,18 +279,22 @@ class ModelSteps(BaseCallbackHandler):
     run_inline = True
     raise_error = True
 
-    def __init__(self, run: AgentRun, effects: Effects, responses: NodeResponses) -> None:
+    def __init__(
+        self, run: AgentRun, effects: Effects, responses: NodeResponses, tools: DirectTools
+    ) -> None:
         self.run, self._effects = run, effects
         self._responses = responses
         self._calls: dict[UUID, _Call] = {}
         self._nodes: dict[UUID, str] = {}  # those that run
         self._streams: dict[str, list[_Call]] = {}  # by running node: its new calls of `stream`
         self._has_new_response = False
-        self.tools = DirectTools(run, effects, responses)
+        self.tools = tools
 
     @classmethod
     async def open(cls, run: AgentRun, effects: Effects) -> ModelSteps:
-        return (_StreamedSteps if run.streams else cls)(run, effects, await NodeResponses.open(run))
+        responses = await NodeResponses.open(run)
+        tools = await DirectTools.open(run, effects, responses)
+        return (_StreamedSteps if run.streams else cls)(run, effects, responses, tools)
 
     def on_chat_model_start(
         self, serialized: Any, messages: Any, *, run_id: UUID, **fields: Any
@@ -395,8 +399,7 @@ class ModelSteps(BaseCallbackHandler):
         for call in self._streams.pop(node, ()):
             if call.is_unread and is_question(error):
                 call.keep_chunks()
-        if self._responses.is_own_failure(error):
-            self.tools.on_failed(node)
+        self.tools.on_raised(node, error)
         self._responses.on_raised(node, error)
         self.tools.on_left(node)
 

@@ -7,8 +7,9 @@ from typing import Annotated, Any
 
 import pytest
 from langchain_core.tools import InjectedToolArg, ToolException, tool
-from langgraph.types import RetryPolicy
+from langgraph.types import RetryPolicy, interrupt
 
+import mq9
 from mq9.integrations.langgraph import graph_worker
 from mq9.testing import simulate
 from tests.integrations.frameworks.test_approved_calls import graph_of
@@ -66,7 +67,7 @@ async def test_replay_gets_an_equal_result(value: Any, runs: int) -> None:
 
 
 @pytest.mark.parametrize("raises", [False, True])
-async def test_retry_repeats_a_failed_tool_or_says_why_not(
+async def test_retry_repeats_a_failed_tool_and_a_poll(
     raises: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     states = ["down", "up"]
@@ -85,8 +86,57 @@ async def test_retry_repeats_a_failed_tool_or_says_why_not(
     ping.handle_tool_error = True
     graph = graph_of(node, retry_policy=RetryPolicy(initial_interval=0, jitter=False))
     outcome = await simulate(graph_worker(graph), "go")
-    assert outcome.state == ("completed" if raises else "failed")
-    assert ("tools_with_steps" in notices(caplog)) != raises
+    assert (outcome.state, states) == ("completed", [])
+    assert ("failed twice" in notices(caplog)) != raises
+
+
+async def test_poll_with_retry_later_gets_new_results() -> None:
+    states = ["queued", "running", "running", "done"]
+
+    @tool
+    def status() -> str:
+        """Reads."""
+        return states.pop(0)
+
+    def node(_: Any) -> None:
+        if status.invoke({}) != "done":
+            raise mq9.RetryLater(30)
+
+    outcome = await simulate(graph_worker(graph_of(node)), "go")
+    assert (outcome.state, states) == ("completed", [])
+
+
+@pytest.mark.parametrize(("cause", "failures"), [("node", 1), ("tool", 3), ("answered node", 3)])
+async def test_retry_does_not_repeat_a_payment(cause: str, failures: int) -> None:
+    payments, errors = [], [ConnectionError()] * failures
+
+    @tool
+    def pay() -> str:
+        """Writes."""
+        payments.append(True)
+        return "paid"
+
+    @tool
+    def mail() -> str:
+        """Writes."""
+        if errors:
+            raise errors.pop()
+        return "sent"
+
+    def node(_: Any) -> None:
+        pay.invoke({})
+        if cause == "answered node":
+            interrupt("Tell the customer?")
+        if cause == "tool":
+            mail.invoke({})
+        elif errors:
+            raise errors.pop()
+
+    policy = RetryPolicy(initial_interval=0, jitter=False, max_attempts=4)
+    answers = {"Tell the customer?": True} if cause == "answered node" else {}
+    graph = graph_of(node, retry_policy=policy)
+    outcome = await simulate(graph_worker(graph), "go", answers=answers)
+    assert (outcome.state, payments, errors) == ("completed", [True], [])
 
 
 @pytest.mark.parametrize("has_time", [False, True])
