@@ -114,6 +114,9 @@ async def test_long_interruption(proxy: Proxy, sdk: Driver, client: Any, box: st
     worker = await behind.work(box, **GROUP)
     await fill(client, box, 1)
     await (await worker.event("run")).finish(None)
+    # Beside a message in progress, the message of a lost reply would wait for the end of its lease.
+    while await group(client, box) != (0, 0):
+        pass
     proxy.refuse()
     proxy.cut()
     for _ in range(3):  # each call lasts nearly as long as a FETCH

@@ -64,7 +64,9 @@ class Worker:
         self._start()
 
 
-async def crash_at_each_wait(worker, models, client, task):
+async def crash_at_each_wait(
+    worker: Worker, models: ModelServer, client: mq9.Client, task: mq9.Task
+) -> None:
     """Kill the worker during each request, and at the question, which then gets a yes."""
     for request in REQUESTS:
         await anyio.to_thread.run_sync(models.wait_for, lambda label=request: label in models.calls)
