@@ -22,6 +22,7 @@ import msgspec
 
 from mq9.client.data.sealing import stored_name
 from mq9.client.durable.asking import notify_of_refusal, record_of_answer
+from mq9.client.durable.forms.timeout import TimeoutExpired
 from mq9.client.durable.running_task import RunningTask
 from mq9.client.durable.steps import Step, StepPlan, call_of
 from mq9.client.durable.supervised_steps import open_step
@@ -31,6 +32,7 @@ from mq9.client.replay.journal import ANSWER, CHECKPOINT, STEP, Record, Row
 from mq9.client.replay.notices import Notice
 from mq9.client.replay.positions import SERIES_CHARS, Positions, wording_of
 from mq9.client.replay.reports import UNDONE, UNUSED
+from mq9.client.replay.stored_errors import chain_of
 from mq9.client.runs.history import digest
 from mq9.client.runs.row_writer import Write
 from mq9.client.runs.run import ObservedCall, branch_of, current_branch, current_step, observed_call
@@ -361,6 +363,12 @@ class KeyedSteps:
             each.began.name == name and not (each.is_claimed or each.is_saved)
             for each in self._answers
         )
+
+    def has_caused(self, failure: BaseException) -> bool:
+        """Return whether the error of a durable call has led to this exception."""
+        causes = chain_of(failure, with_context=True)
+        has_expired = any(isinstance(each, TimeoutExpired) for each in causes)
+        return has_expired or bool(self._run.calls_behind(failure))
 
     def last_question_position(self) -> int:
         """Return where the journal has the latest question of any run, or else 0."""

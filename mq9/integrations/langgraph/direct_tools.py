@@ -26,13 +26,14 @@ from typing import Any, Final, Self
 from langchain_core.messages import ToolMessage
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langchain_core.tools import BaseTool
+from langgraph.errors import GraphBubbleUp
 
-from mq9 import RetryLater
 from mq9.adapters import StepKey, chain_of, observed_call, running_loop
+from mq9.errors import Mq9Error
 from mq9.integrations.durable.agent_run import AgentRun, setting, tool_step
 from mq9.integrations.durable.inner_calls import outer_step
 from mq9.integrations.langgraph.effects import NODE, Effects, tool_messages_in
-from mq9.integrations.langgraph.node_responses import NodeResponses
+from mq9.integrations.langgraph.node_responses import NodeResponses, is_question
 from mq9.integrations.langgraph.tool_values import arguments_in, result_in, stored_form
 from mq9.integrations.langgraph.tools import is_step_of_node, is_subtask
 
@@ -84,7 +85,6 @@ class _Entry:
     call_count: int = 0
     # The calls that have returned, with the places of their results in the journal.
     finished: dict[str, int] = dataclasses.field(default_factory=dict)
-    failures: list[BaseException] = dataclasses.field(default_factory=list)  # Those of the tools.
     # By name and arguments: the numbers of the calls that have not failed.
     numbers: defaultdict[str, set[int]] = dataclasses.field(
         default_factory=lambda: defaultdict(set)
@@ -99,6 +99,7 @@ class DirectTools:
     ) -> None:
         self.run, self.effects, self.responses = run, effects, responses
         self.failure_counts = Counter(call for calls in failed for call in calls)
+        self.failures: list[BaseException] = []  # Those of all tools in this run.
         self.stored_at: dict[str, int] = {}  # By key: the place of the result in the journal.
         self.lock = threading.Lock()
         self.entries: defaultdict[str, _Entry] = defaultdict(_Entry)  # by place
@@ -131,15 +132,24 @@ class DirectTools:
     def on_raised(self, place: str, error: BaseException) -> None:
         """Count an exception of a node or a tool for the calls whose results can have caused it."""
         entry, steps = self.entries.get(place), self.run.steps
-        causes = chain_of(error, with_context=True)
-        if entry is None or any(each in entry.failures for each in causes):
-            return
-        if not (isinstance(error, RetryLater) or self.responses.is_own_failure(error)):
+        if entry is None or not self._is_own_failure(error):
             return
         question = steps.last_question_position()
         if calls := [call for call, at in entry.finished.items() if at >= question]:
             self.failure_counts.update(calls)
             steps.store_later(steps.add_checkpoint(_FAILED_AFTER, calls))
+
+    def _is_own_failure(self, error: BaseException) -> bool:
+        """Whether neither a failed call, an outage nor a question has led to the exception."""
+        if not isinstance(error, Exception) or self.run.steps.has_caused(error):
+            return False
+        return not any(
+            isinstance(each, Mq9Error | GraphBubbleUp)
+            or each in self.failures
+            or is_question(each)
+            or self.run.failures.is_of_call(each)
+            for each in chain_of(error, with_context=True)
+        )
 
     def on_left(self, place: str, *, has_finished: bool = False) -> None:
         with self.lock:
@@ -182,6 +192,7 @@ class _Call:
         self._step = StepKey(tool_step(tool.name), key, position)
         self._place = f"{place} {key}"
         self._observed = self._steps.observed(key)
+        self._inner_calls: dict[str, int] = {}  # See `_Entry.finished`.
         self._started_s = time.monotonic()
         self.options = options | {"config": self._watching(options.get("config"))}
 
@@ -216,7 +227,7 @@ class _Call:
         if record is None or record.ended is None:
             return None
         self._tools.stored_at[self._step.key] = record.ended.at
-        return self._steps.loaded_result(record)
+        return dict(self._steps.loaded_result(record))
 
     def result_in(self, stored: dict[str, Any]) -> Any:
         """Return a stored result as the answer to this call."""
@@ -245,11 +256,12 @@ class _Call:
                 yield
         except BaseException as failure:  # It is raised again.
             self._numbers.discard(self._number)  # The next equal call takes this place.
-            self._entry.failures.append(failure)
             self._tools.on_raised(self._place, failure)
+            self._tools.failures.append(failure)
             self._tools.responses.on_raised(self._place, failure)
             raise
         finally:
+            self._inner_calls = self._tools.entries[self._place].finished
             self._tools.on_left(self._place)
             if self._observed.has_own_calls:
                 self._steps.notify(self._step.name, "runs again", _WAITS)
@@ -268,14 +280,15 @@ class _Call:
         if stored is None:
             if not self._observed.has_own_calls:
                 self._steps.notify(self._step.name, "unstored", _UNSTORED)
+            self._entry.finished.update(self._inner_calls)  # Their results reach the caller.
             self._tools.responses.on_interrupted(self._place)
             return None
         if self._id is not None:
             stored["id"] = self._id
+        # A run that continues from a checkpoint has not received the answers before it.
+        position = max(self._steps.position, self._steps.last_question_position())
+        self._tools.stored_at[self._step.key] = self._entry.finished[self._call] = position
         self._tools.results[self._node][self._step.key] = stored
-        self._tools.stored_at[self._step.key] = self._entry.finished[self._call] = (
-            self._steps.position
-        )
         self._tools.responses.on_finished(self._place)
         return stored
 
@@ -329,6 +342,17 @@ def _on_finished() -> None:
         outer.on_tool_finished()
 
 
+@contextmanager
+def _noting_failure() -> Iterator[None]:
+    """Enclose a tool that this module does not store, whose exception is not that of its node."""
+    try:
+        yield
+    except Exception as failure:
+        if (tools := current_tools.get()) is not None:
+            tools.failures.append(failure)
+        raise
+
+
 def _call_of(tool: BaseTool, given: Any, options: dict[str, Any]) -> _Call | None:
     """Return the call, or None if this module does not store it."""
     tools = current_tools.get()
@@ -347,12 +371,14 @@ def wrap_tools() -> None:
 
     def run_once(tool: BaseTool, tool_input: Any, *args: Any, **options: Any) -> Any:
         if (call := _call_of(tool, tool_input, options)) is None:
-            return run(tool, tool_input, *args, **options)
+            with _noting_failure():
+                return run(tool, tool_input, *args, **options)
         return call.run(partial(run, tool, tool_input, *args))
 
     async def arun_once(tool: BaseTool, tool_input: Any, *args: Any, **options: Any) -> Any:
         if (call := _call_of(tool, tool_input, options)) is None:
-            return await arun(tool, tool_input, *args, **options)
+            with _noting_failure():
+                return await arun(tool, tool_input, *args, **options)
         return await call.run_async(partial(arun, tool, tool_input, *args))
 
     for original, wrapper in ((run, run_once), (arun, arun_once)):

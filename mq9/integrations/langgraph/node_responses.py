@@ -92,7 +92,7 @@ class NodeResponses:
     def on_interrupted(self, node: str) -> None:
         self._keep_for_this_run(node, self._current.pop(node, []))
 
-    def is_own_failure(self, error: BaseException) -> bool:
+    def _is_own_failure(self, error: BaseException) -> bool:
         """Whether the code of a node has failed, perhaps because of what its calls returned."""
         is_failure = isinstance(error, Exception) and not isinstance(
             error, GraphBubbleUp | RetryLater | Mq9Error
@@ -104,7 +104,7 @@ class NodeResponses:
         if is_question(error):
             self.on_interrupted(node)
             return
-        for ref, value in self._on_failed(node, blames_responses=self.is_own_failure(error)):
+        for ref, value in self._on_failed(node, blames_responses=self._is_own_failure(error)):
             self._steps.store_later(self._steps.add_checkpoint(ref, value))
 
     def _on_failed(self, node: str, *, blames_responses: bool) -> list[tuple[int, Any]]:

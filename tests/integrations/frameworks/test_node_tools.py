@@ -7,9 +7,11 @@ from typing import Annotated, Any
 
 import pytest
 from langchain_core.tools import InjectedToolArg, ToolException, tool
+from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import RetryPolicy, interrupt
 
 import mq9
+from mq9.errors import error
 from mq9.integrations.langgraph import graph_worker
 from mq9.testing import simulate
 from tests.integrations.frameworks.test_approved_calls import graph_of
@@ -90,25 +92,47 @@ async def test_retry_repeats_a_failed_tool_and_a_poll(
     assert ("failed twice" in notices(caplog)) != raises
 
 
-async def test_poll_with_retry_later_gets_new_results() -> None:
-    states = ["queued", "running", "running", "done"]
+@pytest.mark.parametrize("form", ["plain", "after a question", "inside a tool with steps"])
+async def test_poll_with_retry_later_gets_new_results(form: str) -> None:
+    states, tries = ["queued", "running", "running", "done"], []
 
     @tool
     def status() -> str:
         """Reads."""
         return states.pop(0)
 
-    def node(_: Any) -> None:
-        if status.invoke({}) != "done":
+    @tool
+    async def check() -> str:
+        """Has a step, so its own result is not stored."""
+        await mq9.current_task().step("log in", lambda: True)
+        return await status.ainvoke({})
+
+    def ask(_: Any) -> None:
+        if form == "after a question":
+            interrupt("Begin?")
+
+    async def poll(_: Any) -> None:
+        tries.append(True)
+        if await (check if "tool" in form else status).ainvoke({}) != "done":
             raise mq9.RetryLater(30)
 
-    outcome = await simulate(graph_worker(graph_of(node)), "go")
-    assert (outcome.state, states) == ("completed", [])
+    graph = StateGraph(MessagesState).add_sequence([ask, poll]).add_edge(START, "ask").compile()
+    answers = {"Begin?": True} if form == "after a question" else {}
+    outcome = await simulate(graph_worker(graph), "go", answers=answers)
+    assert (outcome.state, states, len(tries)) == ("completed", [], 5)
 
 
-@pytest.mark.parametrize(("cause", "failures"), [("node", 1), ("tool", 3), ("answered node", 3)])
-async def test_retry_does_not_repeat_a_payment(cause: str, failures: int) -> None:
-    payments, errors = [], [ConnectionError()] * failures
+@pytest.mark.parametrize(
+    "cause", ["node", "answered node", "tool", "tool with steps", "step", "outage"]
+)
+async def test_retry_does_not_repeat_a_payment(cause: str) -> None:
+    payments, errors = [], [ConnectionError() for _ in range(1 if cause == "node" else 3)]
+
+    def send() -> str:
+        """Writes."""
+        if errors:
+            raise errors.pop()
+        return "sent"
 
     @tool
     def pay() -> str:
@@ -116,26 +140,25 @@ async def test_retry_does_not_repeat_a_payment(cause: str, failures: int) -> Non
         payments.append(True)
         return "paid"
 
-    @tool
-    def mail() -> str:
-        """Writes."""
-        if errors:
-            raise errors.pop()
-        return "sent"
-
-    def node(_: Any) -> None:
-        pay.invoke({})
+    async def node(_: Any) -> None:
+        await pay.ainvoke({})
         if cause == "answered node":
             interrupt("Tell the customer?")
-        if cause == "tool":
-            mail.invoke({})
-        elif errors:
-            raise errors.pop()
+        if "tool" in cause:
+            await tool(send).ainvoke({})
+        elif cause == "step":
+            await mq9.current_task().step("send", send)
+        elif cause == "outage" and errors:
+            raise errors.pop() from error("UNAVAILABLE", reason="the broker is down")
+        else:
+            send()
 
-    policy = RetryPolicy(initial_interval=0, jitter=False, max_attempts=4)
+    graph = graph_of(
+        node, retry_policy=RetryPolicy(initial_interval=0, jitter=False, max_attempts=4)
+    )
+    worker = graph_worker(graph, tools_with_steps=["send"] if "steps" in cause else [])
     answers = {"Tell the customer?": True} if cause == "answered node" else {}
-    graph = graph_of(node, retry_policy=policy)
-    outcome = await simulate(graph_worker(graph), "go", answers=answers)
+    outcome = await simulate(worker, "go", answers=answers)
     assert (outcome.state, payments, errors) == ("completed", [True], [])
 
 
