@@ -18,6 +18,7 @@ BOX: Final = "box"
 GROUP: Final = "workers"
 ROUNDS: Final = 3
 SENDS_PER_ROUND: Final = 2000
+RESTART_S_MAX: Final = 60  # On a busy machine, a start can outlast the default timeout.
 
 
 class Load:
@@ -29,7 +30,7 @@ class Load:
 
     async def send(self) -> None:
         """Single messages. Every tenth is deleted."""
-        async with mq9.connect(self._url) as client:
+        async with mq9.connect(self._url, timeout_s=RESTART_S_MAX) as client:
             while True:
                 msg_id = await client.send(BOX, "single")
                 self.sent += 1
@@ -38,14 +39,14 @@ class Load:
 
     async def send_runs(self) -> None:
         """Many messages at once, which the broker stores together."""
-        async with mq9.connect(self._url) as client:
+        async with mq9.connect(self._url, timeout_s=RESTART_S_MAX) as client:
             while True:
                 self.sent += len(
                     await asyncio.gather(*(client.send(BOX, "run") for _ in range(100)))
                 )
 
     async def work(self) -> None:
-        async with mq9.connect(self._url) as client:
+        async with mq9.connect(self._url, timeout_s=RESTART_S_MAX) as client:
             while True:
                 messages = await client.fetch(
                     BOX, group_name=GROUP, deliver="earliest", num_msgs=50, max_wait_s=1

@@ -179,6 +179,7 @@ FOLDERS: Final[dict[str, Folder]] = {
     # Those that need a framework, or the SDK of A2A or MCP
     **_tests_of(
         ADAPTERS,
+        "sdk/conformance/test_js_examples.py",
         "tests/access/test_gateways.py",
         "tests/broker/test_dual_stack.py::test_a2a_gateway_has_both_families",
         "tests/cards/test_signatures.py::test_canonical_json_is_that_of_the_official_sdk",

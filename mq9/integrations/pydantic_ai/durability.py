@@ -75,7 +75,7 @@ Body = Callable[[RunContext[Any]], Awaitable[Any]]
 class Unstorable(Exception):
     """A tool of an agent inside a step has a result without JSON. Only the outer step needs one."""
 
-    def __init__(self, recorded: Any) -> None:
+    def __init__(self, recorded: Any = None) -> None:  # `pickle` passes no argument.
         super().__init__()
         self.recorded = recorded
 

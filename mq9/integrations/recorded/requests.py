@@ -37,8 +37,10 @@ class RequestFailed(Exception):
     """
 
     def __str__(self) -> str:
-        status, kind, body = self.args
-        return f"status {status}: {body[:200]}" if status else str(kind)
+        match self.args:
+            case (status, kind, body):
+                return f"status {status}: {body[:200]}" if status else str(kind)
+        return super().__str__()
 
     @property
     def status(self) -> int:
