@@ -347,7 +347,7 @@ def _noting_failure() -> Iterator[None]:
     """Enclose a tool that this module does not store, whose exception is not that of its node."""
     try:
         yield
-    except Exception as failure:
+    except Exception as failure:  # It is raised again.
         if (tools := current_tools.get()) is not None:
             tools.failures.append(failure)
         raise
