@@ -15,7 +15,7 @@ from mq9.common.config.limits import INPUT_BYTES_MAX
 from mq9.common.files.text_files import STDIN, decode_text, lines_of, read_stdin, read_text
 from mq9.errors import error
 
-_BEFORE_JSON: Final = re.compile(r"\s*+(?=[\[{])")
+_NO_SPACE: Final = re.compile(r"\S")
 _LINE_BREAK: Final = re.compile(r"[\r\n]")
 # Such a line begins indented JSON, also if that is cut off or has a mistake further down.
 _ONLY_OPENING: Final = re.compile(r"(?<![^\r\n])[ \t]*+[\[{][\[{ \t]*+[\r\n]")
@@ -71,8 +71,8 @@ def _json_over_several_lines(text: str) -> int:
     a line has only opening brackets.
     """
     end = 0
-    while before := _BEFORE_JSON.match(text, end):
-        start = before.end()
+    while (first := _NO_SPACE.search(text, end)) and first[0] in "[{":
+        start = first.start()
         try:
             _, end = _decoder.raw_decode(text, start)
         except (ValueError, RecursionError):
