@@ -60,7 +60,7 @@ def test_exceptions_of_the_integrations() -> None:
     modules = []
     for found in pkgutil.walk_packages(mq9.integrations.__path__, "mq9.integrations."):
         # Importing each framework would take long, and only a few modules define an exception.
-        source = found.module_finder.find_spec(found.name).loader.get_source(found.name)  # type: ignore[call-arg,union-attr]
+        source = found.module_finder.find_spec(found.name).loader.get_source(found.name)  # type: ignore[call-arg,union-attr]  # A folder has a source loader.
         if re.search(r"^class [A-Z]\w*\(.*(Error|Exception|Failed|Later)\b", source, re.MULTILINE):
             modules.append(found.name)
     kinds = public_exceptions(modules)

@@ -98,7 +98,7 @@ async def test_other_spelling_is_named_once(key: str, caplog: pytest.LogCaptureF
     with caplog.at_level(logging.WARNING, "mq9.client"):
         for _ in range(2):
             await simulate(deploy, {key: True})
-            received_converter(list[kinds[2]])([{key: True}])  # type: ignore[valid-type]
+            received_converter(list[kinds[2]])([{key: True}])  # type: ignore[valid-type]  # The class is chosen at run time.
         received_converter(Mail)({"to": 1, "subject": "another key"})
     assert len(caplog.messages) == 3
     assert all("`dry_run`" in each and f"`{key}`" in each for each in caplog.messages)

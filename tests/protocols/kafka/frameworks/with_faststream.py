@@ -3,7 +3,7 @@
 import asyncio
 import sys
 
-from faststream.kafka import KafkaBroker  # type: ignore[import-not-found]
+from faststream.kafka import KafkaBroker  # type: ignore[import-not-found]  # Only the weekly test installs it.
 
 
 async def main() -> None:

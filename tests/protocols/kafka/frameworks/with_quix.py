@@ -2,7 +2,7 @@
 
 import sys
 
-from quixstreams import Application  # type: ignore[import-not-found]
+from quixstreams import Application  # type: ignore[import-not-found]  # Only the weekly test installs it.
 
 app = Application(
     broker_address=sys.argv[1], consumer_group="word-count", auto_offset_reset="earliest"
