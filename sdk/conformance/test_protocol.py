@@ -75,6 +75,9 @@ PYTHON_FILTERS = {
 }
 # The other clients have these options only for `agent`.
 PYTHON_DECLARATIONS = {("agent_register", "replaces"), ("agent_register", "temporary")}
+# Only the command line and the tools for models show whether an agent is paused, and both use the Python client.
+PYTHON_REPORTS = {("agent_discover", "pauses")}
+PYTHON_ONLY = PYTHON_FILTERS | PYTHON_DECLARATIONS | PYTHON_REPORTS
 
 
 @pytest.fixture
@@ -169,7 +172,7 @@ def test_vectors_contain_every_call_and_option() -> None:
     }
     assert not {
         (name, option)
-        for name, option in expected - tested - PYTHON_FILTERS - PYTHON_DECLARATIONS
+        for name, option in expected - tested - PYTHON_ONLY
         if option not in WITHOUT_OPTION
     }
 
