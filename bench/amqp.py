@@ -194,10 +194,10 @@ def _compare(running: dict[str, Servers], options: argparse.Namespace) -> None:
     for number, case in enumerate(each for each in CASES if options.text in each.title):
         rounds = [
             {
-                system: measure(servers, case, f"case{number}.{turn}", options.seconds)
+                system: measure(servers, case, f"case{number}.{round_number}", options.seconds)
                 for system, servers in running.items()
             }
-            for turn in range(options.rounds)
+            for round_number in range(options.rounds)
         ]
         for system in running:
             per_s, servers_us, client_us = map(

@@ -94,7 +94,7 @@ class Member:
         other.node.on_accepted(there.link)
         self.node.on_link_up(here.link)
 
-    def turn(self) -> None:
+    def run_iteration(self) -> None:
         """Read all input, and run one iteration of the event loop."""
         calls, self.input = self.input, []
         for call in calls:
@@ -173,7 +173,7 @@ class LockstepCluster:
         self._used_s = 0.0
         view = _view(brokers, slots)
         self.members = [Member(broker.id, directory, self.clock) for broker in view.brokers]
-        self._turns = itertools.cycle(self.members)
+        self._rotation = itertools.cycle(self.members)
         for member in self.members:
             member.start(view)
         for member, other in itertools.permutations(self.members, 2):
@@ -189,11 +189,11 @@ class LockstepCluster:
 
     def step(self) -> None:
         """The next broker has its turn, and then the clients react."""
-        member, started_s = next(self._turns), time.process_time()
+        member, started_s = next(self._rotation), time.process_time()
         if self.profile is None:
-            member.turn()
+            member.run_iteration()
         else:
-            self.profile.runcall(member.turn)
+            self.profile.runcall(member.run_iteration)
         self._used_s += time.process_time() - started_s
         for call in self.output:
             call()

@@ -160,9 +160,9 @@ async def group(store: Store, rows: Rows, mode: str, outstanding: int, seconds: 
 
 
 def then_alone() -> None:
-    turns: list[Callable[[], None]] = []
+    calls: list[Callable[[], None]] = []
     commit = GroupCommit(
-        MemoryStore(), SystemClock(), call_soon=turns.append, call_soon_threadsafe=turns.append
+        MemoryStore(), SystemClock(), call_soon=calls.append, call_soon_threadsafe=calls.append
     )
 
     def done(failure: Mq9Error | None) -> None:

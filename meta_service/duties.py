@@ -36,7 +36,7 @@ from mq9.v1 import raft_pb2 as pb
 log = logging.getLogger(__name__)
 
 INTERVAL_S_MAX: Final = 0.2
-PROPOSALS_PER_TURN_MAX: Final = 64
+PROPOSALS_PER_ROUND_MAX: Final = 64
 
 
 class Planner:
@@ -54,7 +54,7 @@ class Planner:
         self._settled: tuple[int, int] | None = None
 
     def check_links(self, view: View) -> None:
-        """Find the brokers that get no copies. Call it before `has_work` and `turn`."""
+        """Find the brokers that get no copies. Call it before `has_work` and `plan_round`."""
         unlinked = self.balancer.cuts.unlinked(view)
         if unlinked != self.targets.unlinked:
             self.targets.unlinked = unlinked
@@ -64,7 +64,7 @@ class Planner:
         """Whether the controller must read the view, whose last change has this revision."""
         return self._settled != (rev, self.balancer.kept_changes)
 
-    def turn(self, view: View, rev: int, now_s: float) -> list[pb.MetaCommand]:
+    def plan_round(self, view: View, rev: int, now_s: float) -> list[pb.MetaCommand]:
         """Return the commands to propose now. `rev` is the revision of the view's last change."""
         balancer = self.balancer
         is_due = now_s >= self._late_splits.due_s or balancer.rebuilds.is_due(now_s)
@@ -88,7 +88,7 @@ class Planner:
                 replacements=balancer.rebuilds.replacements,
             )
             balancer.jobs.update(situation, now_s)
-        return commands[:PROPOSALS_PER_TURN_MAX]
+        return commands[:PROPOSALS_PER_ROUND_MAX]
 
     def _run_controller(self, view: View, rev: int, now_s: float) -> list[pb.MetaCommand]:
         """Return the commands of the replica rebuilds and of the controller."""
@@ -235,7 +235,7 @@ class LeaderDuties:
             group.start_soon(self._compute, frozen_view, group)
             return
         now_s = self._clock.monotonic_s()
-        for command in self._planner.turn(view, rev, now_s):
+        for command in self._planner.plan_round(view, rev, now_s):
             self._propose(command)
         for broker in self._sessions.balancer.cuts.stranded(view):
             self._demote(broker, self._sessions.hold_ms(broker.id, now_s))

@@ -197,7 +197,7 @@ class Engine:
         # The futures without a result. The thread fails all of them when it ends.
         self._pending: set[Future[Any]] = {self._port}
         self._stop_requested = asyncio.Event()
-        self._is_turn_scheduled = False
+        self._is_iteration_scheduled = False
         # Starts the next turn, unless a message or a proposal comes first.
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
@@ -384,7 +384,7 @@ class Engine:
                     tasks.cancel_scope.cancel()
                     return
                 self._port.set_result(port)
-                self._turn()
+                self._iterate()
                 await self._stop_requested.wait()
                 if self.raft.is_leader and self.raft.members.peers and self.failure is None:
                     await self._hand_over()
@@ -414,18 +414,18 @@ class Engine:
         self.raft.hand_over()
         with anyio.move_on_after(self.options.tuning.election_min_s):
             while self.raft.is_leader:
-                self._turn()
+                self._iterate()
                 await anyio.sleep(0.005)
 
-    def _schedule_turn(self) -> None:
+    def _schedule_iteration(self) -> None:
         """Run a turn after the callbacks that are ready, so that their messages share an fsync."""
-        if not self._is_turn_scheduled:
-            self._is_turn_scheduled = True
-            self._loop.call_soon(self._turn)
+        if not self._is_iteration_scheduled:
+            self._is_iteration_scheduled = True
+            self._loop.call_soon(self._iterate)
 
-    def _turn(self) -> None:
+    def _iterate(self) -> None:
         """Let Raft do the work that is due, and give the callers their results."""
-        self._is_turn_scheduled = False
+        self._is_iteration_scheduled = False
         if self.failure is not None or self._is_closed:
             return  # after a failure, the memory may be ahead of the disk
         try:
@@ -441,7 +441,7 @@ class Engine:
             return
         self._check_role()
         if has_more:
-            self._schedule_turn()
+            self._schedule_iteration()
         else:
             self._set_timer()
 
@@ -454,7 +454,7 @@ class Engine:
             wait_s = min(wait_s, self._barrier_due_s - time.monotonic())
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._loop.call_later(wait_s, self._turn)
+        self._timer = self._loop.call_later(wait_s, self._iterate)
 
     def _fail(self, failure: BaseException) -> None:
         """Stop this node. Only the first failure is reported."""
@@ -614,7 +614,7 @@ class Engine:
         except Exception as failure:  # noqa: BLE001  # Raft cannot continue after half a step
             self._fail(failure)
         else:
-            self._schedule_turn()
+            self._schedule_iteration()
 
     # --- Members ----------------------------------------------------------------------------------
 
@@ -719,7 +719,7 @@ class Engine:
         self._propose_reports()  # An election must know all marks that have arrived before it.
         self.raft.propose(body, partial(self._resolve, future), is_quiet=is_quiet)
         self._entry_due_s = 0.0  # A round could overtake this command.
-        self._schedule_turn()
+        self._schedule_iteration()
 
     def _postpone_report(self, body: bytes, future: Future[pb.CommandResult]) -> None:
         """Let a report share its write with those that arrive soon. Its reply waits for that."""
@@ -753,7 +753,7 @@ class Engine:
             self._entry_due_s = 0.0  # The entry logs the waiting reports, which the caller reads.
         if soon:
             self._barrier_due_s = 0.0
-            self._schedule_turn()
+            self._schedule_iteration()
 
     def _send_barrier_if_due(self) -> None:
         now_s = time.monotonic()
@@ -804,7 +804,7 @@ class Engine:
         elif not rounds.is_supported_by(self.raft.connected):
             self._round_began_s = None
             self._log_barrier(began_s)
-            self._schedule_turn()
+            self._schedule_iteration()
 
     def _on_barrier(self, proposed_s: float, result: pb.CommandResult | None, reason: int) -> None:
         """The barrier in flight has ended. Without a `result`, it has failed for this `reason`."""

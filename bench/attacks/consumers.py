@@ -82,13 +82,13 @@ def all_requests(target: Target) -> Iterator[None]:
     other, subject = log_in(target, 1), b"$JS.API.CONSUMER.MSG.NEXT.S.c0"
     exchange(other, [stream()])
     exchange(other, [consumer(0, max_waiting=CONSUMER_WAITING_MAX)])
-    for turn in count():
+    for repeat in count():
         yield
         client = log_in(target)
-        client.sub(b"_INBOX.%d.*" % turn)
+        client.sub(b"_INBOX.%d.*" % repeat)
         client.send(
             b"".join(
-                publication(subject, b"", b"_INBOX.%d.%d" % (turn, each))
+                publication(subject, b"", b"_INBOX.%d.%d" % (repeat, each))
                 for each in range(CONSUMER_WAITING_MAX)
             )
         )

@@ -31,7 +31,7 @@ from mq9.protocol.judge import Outcome
 ASKER: Final = Author("$guard", frozenset(), "")
 
 _REQUEST_BYTES_MIN: Final = GUARD_QUEUE_BYTES_MAX // REFEREE_QUEUE_MAX
-_RESUMED_PER_TURN: Final = internal_bound("access.guards.resumed", 16)
+_RESUMED_PER_SLICE: Final = internal_bound("access.guards.resumed", 16)
 
 
 class GuardQuestion(NamedTuple):
@@ -152,7 +152,7 @@ class Guards:
 
     def _resume(self, lane: Lane) -> None:
         """Continue the first requests of a lane, as far as they have their answers."""
-        for _ in range(_RESUMED_PER_TURN):
+        for _ in range(_RESUMED_PER_SLICE):
             if not self._is_ready(lane):
                 return
             job = self._lanes[lane].popleft()

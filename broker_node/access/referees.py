@@ -19,7 +19,7 @@ from broker_node.base.coroutines import Runner
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import Cancellable, LoopHooks
 from mq9.common.base.clock import Clock
-from mq9.common.base.shares import Shares, TurnQueue
+from mq9.common.base.shares import RoundRobinQueue, Shares
 from mq9.common.config.limits import (
     JUDGE_MISSES_MAX,
     JUDGE_QUESTIONS_MAX,
@@ -184,7 +184,9 @@ class Referee:
         self._incumbent: Incumbent | None = None
         self._term = 0  # It counts the incumbents, and is a part of each key.
         self._open: dict[bytes, _OpenQuestion] = {}
-        self._queue: TurnQueue[bytes] = TurnQueue()  # keys; their questions may have ended
+        self._queue: RoundRobinQueue[bytes] = (
+            RoundRobinQueue()
+        )  # keys; their questions may have ended
         self._places = Shares(REFEREE_QUEUE_MAX)
         self._running = 0
         # Each verdict has the time of its expiry. The least recently used one comes first.

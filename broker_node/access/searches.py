@@ -28,7 +28,7 @@ from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.registry.worker import Worker
 from mq9.common.base.clock import Clock
-from mq9.common.base.shares import Shares, TurnQueue
+from mq9.common.base.shares import RoundRobinQueue, Shares
 from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.policy.readers import Budget, OverBudget
@@ -37,12 +37,12 @@ T = TypeVar("T")
 
 # What one reading may do on the event loop: 32 KiB of plain text, or up to 3 ms of other work.
 WORK_ON_LOOP: Final = 64 * 1024
-_TURN_S: Final = 0.005  # of all short searches, and of all resumed requests, in one turn
+_SLICE_S: Final = 0.005  # of all short searches, and of all resumed requests, in one turn
 # A search below either of these costs no more than its request, which the intake already limits.
 # Counting it would end the bursts of small messages.
 _NOTICED_WORK: Final = 2048
 _NOTICED_S: Final = 0.0001
-_RESUMED_PER_TURN: Final = internal_bound("access.searches.resumed", 64)
+_RESUMED_PER_SLICE: Final = internal_bound("access.searches.resumed", 64)
 # Small searches go to the process together. Then another request has its turn.
 _STEP_BYTES: Final = internal_bound("access.searches.step_bytes", 128 * 1024)
 # Beyond this, a request drops the files that it has read, and reads them again later.
@@ -114,11 +114,13 @@ class _Job:
 class Reading:
     """A `Reader` for one run of a request. Without a ticket, it never waits."""
 
-    def __init__(self, searches: Searches, ticket: SearchTicket | None, *, has_turn: bool) -> None:
+    def __init__(
+        self, searches: Searches, ticket: SearchTicket | None, *, may_search: bool
+    ) -> None:
         self.is_complete = True  # Otherwise, some results were those for empty content.
         self._searches = searches
         self._ticket = ticket
-        self._has_turn = has_turn
+        self._may_search = may_search
         self._budget = Budget(WORK_ON_LOOP)
         self._missing: dict[_Search, None] = {}
 
@@ -127,7 +129,7 @@ class Reading:
         if ticket is None:
             return self._searches.read_now(function, content)
         search = _Search(function, content)
-        if not self._has_turn:
+        if not self._may_search:
             self.is_complete = False
             return function(b"")
         with suppress(KeyError):
@@ -168,7 +170,9 @@ class Searches:
         self._worker: Worker[_Job] = Worker("mq9-search", self._step, self._give_up, group_max=1)
         self._latest: dict[Hashable, SearchTicket] = {}  # for each tie, the last one that waits
         self._contents = Shares(_CONTENT_BYTES_MAX)
-        self._postponed: TurnQueue[_Job] = TurnQueue()  # They have dropped their contents.
+        self._postponed: RoundRobinQueue[_Job] = (
+            RoundRobinQueue()
+        )  # They have dropped their contents.
         self._ready: deque[Lane] = deque()
         self._is_resuming = False
         self._prepared: dict[_Search, Any] = {}  # the results of the request that is continuing
@@ -206,15 +210,15 @@ class Searches:
     def begin(self, ticket: SearchTicket | None, lane: Lane) -> Reading:
         """Return the reader for one run of a request. None is for a caller that cannot wait."""
         if ticket is None:
-            return Reading(self, None, has_turn=True)
+            return Reading(self, None, may_search=True)
         has_time = ticket.has_begun or self.is_immediate or self.has_time
         ticket.has_begun = True
-        return Reading(self, ticket, has_turn=not self.is_behind(ticket, lane) and has_time)
+        return Reading(self, ticket, may_search=not self.is_behind(ticket, lane) and has_time)
 
     @property
     def has_time(self) -> bool:
         """Whether this turn of the event loop can take a further short search."""
-        return self._used_s < _TURN_S
+        return self._used_s < _SLICE_S
 
     def read_within(self, budget: Budget, function: Callable[[bytes], T], content: bytes) -> T:
         """Run a short search on the event loop, or raise OverBudget."""
@@ -225,10 +229,10 @@ class Searches:
             seconds = self._now_s() - began_s
             if seconds > _NOTICED_S and left - budget.left > _NOTICED_WORK:
                 if not self._used_s:
-                    self._hooks.call_soon(self._on_next_turn)
+                    self._hooks.call_soon(self._on_next_iteration)
                 self._used_s += seconds
 
-    def _on_next_turn(self) -> None:
+    def _on_next_iteration(self) -> None:
         self._used_s = 0.0
 
     def read_now(self, function: Callable[[bytes], T], content: bytes) -> T:
@@ -307,9 +311,9 @@ class Searches:
 
     def _resume_some(self) -> None:
         """Continue the requests whose turn has come. Lanes alternate."""
-        end_s = self._now_s() + _TURN_S
+        end_s = self._now_s() + _SLICE_S
         try:
-            for _ in range(_RESUMED_PER_TURN):
+            for _ in range(_RESUMED_PER_SLICE):
                 if not self._ready or self._now_s() > end_s:
                     break
                 lane = self._ready.popleft()
@@ -354,7 +358,7 @@ class Searches:
     def close(self) -> None:
         """Reject the waiting requests, and end the thread and the process."""
         self._is_closed = True
-        self._contents, self._postponed = Shares(_CONTENT_BYTES_MAX), TurnQueue()
+        self._contents, self._postponed = Shares(_CONTENT_BYTES_MAX), RoundRobinQueue()
         while self.lanes:
             self._resume_oldest(next(iter(self.lanes)), _stopping())
         self._worker.close()

@@ -33,7 +33,7 @@ log = logging.getLogger("mq9.access")
 
 SHOWN_MAX: Final = 100  # in one reply
 # each can resume its activity
-_CHECKS_PER_TURN: Final = internal_bound("access.stops.checks_per_turn", 20)
+_CHECKS_PER_SLICE: Final = internal_bound("access.stops.checks_per_slice", 20)
 _LOG_PAUSE_S: Final = 1.0  # one change of the grants can stop thousands of consumers
 # the log contains no address
 _MAILBOX: Final = re.compile(r"( may not (?:send|receive|manage) )(?!\$js\.)\S+")
@@ -195,4 +195,4 @@ class StoppedActivities:
             )
             if is_permitted and stop.resume is not None:
                 stop.resume()
-        return RUN_MAX // _CHECKS_PER_TURN
+        return RUN_MAX // _CHECKS_PER_SLICE

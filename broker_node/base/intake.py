@@ -138,20 +138,20 @@ class Intake:
         """
         if usage in self.waiting:  # Another task of this connection waits, so queue with a copy.
             usage = replace(usage)
-        has_turn = asyncio.Event()
+        is_admitted = asyncio.Event()
 
-        def on_turn() -> None:
+        def on_admitted() -> None:
             self._promised_bytes += size_bytes
             self._count(size_bytes + INTAKE_MESSAGE_BYTES)
-            has_turn.set()
+            is_admitted.set()
 
-        if self.take(usage, size_bytes, on_turn):
-            on_turn()
+        if self.take(usage, size_bytes, on_admitted):
+            on_admitted()
         try:
-            await has_turn.wait()
+            await is_admitted.wait()
             yield
         finally:
-            if has_turn.is_set():
+            if is_admitted.is_set():
                 self._promised_bytes -= size_bytes
             else:
                 self.forget(usage)

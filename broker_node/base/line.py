@@ -23,49 +23,49 @@ class Line(Generic[T]):
     def __init__(self, kind_of: Callable[[T], Kind]) -> None:
         self._kind_of = kind_of  # Its result must not change while a request has a turn.
         self._numbers = count()
-        self._turns: dict[T, int] = {}
+        self._positions: dict[T, int] = {}
         self._present: dict[int, T] = {}  # By turn.
         # The turns of `_present`, ascending, by group and kind.
         self._groups: dict[Hashable, dict[Kind, list[int]]] = {}
 
     def append(self, request: T) -> None:
         """Give the last turn to a request that has none."""
-        self._turns[request] = next(self._numbers)
+        self._positions[request] = next(self._numbers)
         self.step_in(request)
 
     def admit_early(self, request: T) -> None:
         """Like `append`, but the request waits only for others that were admitted in this way."""
-        self._turns[request] = _EARLY + next(self._numbers)
+        self._positions[request] = _EARLY + next(self._numbers)
         self.step_in(request)
 
     def remove(self, request: T) -> None:
-        if self._turns[request] in self._present:
+        if self._positions[request] in self._present:
             self.step_out(request)
-        del self._turns[request]
+        del self._positions[request]
 
-    def end_turn(self, request: T) -> None:
+    def move_to_back(self, request: T) -> None:
         """Move a request behind all others."""
         self.remove(request)
         self.append(request)
 
     def step_in(self, request: T) -> None:
-        turn, kind = self._turns[request], self._kind_of(request)
-        self._present[turn] = request
-        insort(self._groups.setdefault(kind[0], {}).setdefault(kind, []), turn)
+        position, kind = self._positions[request], self._kind_of(request)
+        self._present[position] = request
+        insort(self._groups.setdefault(kind[0], {}).setdefault(kind, []), position)
 
     def step_out(self, request: T) -> None:
-        turn, kind = self._turns[request], self._kind_of(request)
+        position, kind = self._positions[request], self._kind_of(request)
         by_kind = self._groups[kind[0]]
-        turns = by_kind[kind]
-        del self._present[turn], turns[bisect_left(turns, turn)]
-        if not turns:
+        positions = by_kind[kind]
+        del self._present[position], positions[bisect_left(positions, position)]
+        if not positions:
             del by_kind[kind]
         if not by_kind:
             del self._groups[kind[0]]
 
     def count_alike(self, request: T) -> int:
         """Count the other requests of the same kind in the line."""
-        is_present = self._turns.get(request) in self._present
+        is_present = self._positions.get(request) in self._present
         kind = self._kind_of(request)
         return len(self._groups.get(kind[0], {}).get(kind, ())) - is_present
 
@@ -80,15 +80,17 @@ class Line(Generic[T]):
         end = next(self._numbers)
         names: Iterable[Hashable] = self._groups if groups is None else groups
         heads = [
-            (turns[0], turns) for name in names for turns in self._groups.get(name, {}).values()
+            (positions[0], positions)
+            for name in names
+            for positions in self._groups.get(name, {}).values()
         ]
         heapify(heads)
         while heads:
-            turn, turns = heappop(heads)
-            if (request := self._present.get(turn)) is not None:
+            position, positions = heappop(heads)
+            if (request := self._present.get(position)) is not None:
                 if is_skipped(request):
                     continue
                 yield request
-            index = bisect_right(turns, turn)
-            if index < len(turns) and turns[index] < end:
-                heappush(heads, (turns[index], turns))
+            index = bisect_right(positions, position)
+            if index < len(positions) and positions[index] < end:
+                heappush(heads, (positions[index], positions))

@@ -2,7 +2,7 @@
 
 A *scan* is a generator. Each time it has read some rows, it yields their number. In one iteration
 of the event loop, all scans of a broker together read about SCAN_ROWS rows, or fewer if that takes
-longer than SCANS_S (docs/design/core.md#taking-turns). A scan that yields `NotLoaded` continues
+longer than SCANS_S (docs/design/core.md#time-slices). A scan that yields `NotLoaded` continues
 when those archived messages are in memory.
 
 Users take turns, and so do the connections of each user, so many scans of one user hardly delay

@@ -1,6 +1,6 @@
 """Runs work that belongs to no request, in turns with the clients.
 
-One event can cause thousands of such steps. See docs/design/core.md#taking-turns.
+One event can cause thousands of such steps. See docs/design/core.md#time-slices.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from math import inf
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from mq9.common.base.clock import Clock
-from mq9.common.base.shares import Shares, TurnQueue
+from mq9.common.base.shares import RoundRobinQueue, Shares
 from mq9.common.config.limits import SCANS_S
 
 log = logging.getLogger("mq9.steps")
@@ -34,10 +34,10 @@ class StepQueue:
         self.held_bytes = Shares(held_bytes_max)
         self._now_s = clock.monotonic_s
         self._hooks = hooks
-        self._waiting: TurnQueue[tuple[Call, str, int]] = TurnQueue()
+        self._waiting: RoundRobinQueue[tuple[Call, str, int]] = RoundRobinQueue()
         self._spent_s = 0.0  # in this iteration
         self._is_running = False
-        self._has_next_turn = False
+        self._is_scheduled = False
 
     def run(self, account: str, call: Call, size_bytes: int = 0) -> None:
         """Run a step now if there is time and no step waits, and otherwise later.
@@ -55,7 +55,7 @@ class StepQueue:
         """Queue a step. `size_bytes` is the memory that it holds until it runs."""
         self._waiting.add(account, (call, account, size_bytes))
         self.held_bytes.add(account, size_bytes)
-        self._plan_turn()
+        self._schedule()
 
     def run_all(self, account: str, steps: Iterator[int]) -> None:
         """Run a generator up to its first `yield` now, and the rest later."""
@@ -70,15 +70,15 @@ class StepQueue:
             log.exception("a bug in a step")
         self._is_running = False
         self._spent_s += self._now_s() - start_s
-        self._plan_turn()
+        self._schedule()
 
-    def _plan_turn(self) -> None:
-        if not self._has_next_turn:
-            self._has_next_turn = True
-            self._hooks.call_soon(self._on_turn)
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._hooks.call_soon(self._on_next_iteration)
 
-    def _on_turn(self) -> None:
-        self._has_next_turn, self._spent_s = False, 0.0
+    def _on_next_iteration(self) -> None:
+        self._is_scheduled, self._spent_s = False, 0.0
         while self._waiting and (
             self._spent_s < SCANS_S or self.held_bytes.used > self.held_bytes.limit
         ):

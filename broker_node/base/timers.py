@@ -130,7 +130,7 @@ class TimerHeap:
                 return
 
 
-class TimerTurns:
+class TimerBudget:
     """Gives the timers of all partitions SCANS_S together in each iteration of the event loop."""
 
     def __init__(self, clock: Clock, hooks: LoopHooks) -> None:

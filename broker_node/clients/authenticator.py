@@ -151,7 +151,7 @@ class ErrorSchedule:
         # By network, oldest first: the time of its latest error, and the hash of those credentials.
         self._latest: dict[str, tuple[float, int]] = {}
 
-    def take_turn(self, network: str, credentials: int, now: float) -> bool:
+    def try_acquire(self, network: str, credentials: int, now: float) -> bool:
         """Return whether a client may get its error now, and if so, record that.
 
         `credentials` is a hash, and `now` the time of this round of checks. The credentials of the

@@ -4,8 +4,8 @@ A session never uses the transport. It sends through `link`, and pauses reading 
 the broker cannot keep up.
 
 **Turns.** One chunk of input can cause seconds of work, for example many small messages for many
-subscriptions. So a session processes frames only for `TURN_S`. Then it pauses, and continues after
-the other connections have had their turn (docs/design/core.md#taking-turns). Each turn also needs
+subscriptions. So a session processes frames only for `SLICE_S`. Then it pauses, and continues after
+the other connections have had their turn (docs/design/core.md#time-slices). Each turn also needs
 the consent of the `Intake`, which slows the busiest connections down during overload.
 
 **Pausing.** Frames come from a lazy iterator. To pause, the session keeps that iterator in
@@ -13,7 +13,7 @@ the consent of the `Intake`, which slows the busiest connections down during ove
 waits, and no later byte is parsed before it is exhausted, which keeps the frames in order. There
 are four reasons to pause, and each has its own way back to `resume`:
 
-    _is_turn_over       the scheduler calls `on_next_turn`, or the intake `_on_admitted`
+    _is_slice_over       the scheduler calls `on_next_slice`, or the intake `_on_admitted`
     is_authenticating   a thread has verified the password, and calls `_on_verified`
     link.is_stopped     the socket has accepted the replies that have piled up
     holds               the protocol has finished what its input waited for
@@ -112,7 +112,7 @@ class BaseSession(ABC, Generic[F]):
     _pending_frames: Iterator[F] | None = None
     # The client has disconnected, but the session still processes the rest of its input.
     _is_disconnected: bool = False
-    _is_turn_over: bool = False  # the session waits for its next turn, whatever else resumes it
+    _is_slice_over: bool = False  # the session waits for its next turn, whatever else resumes it
     _unreported_bytes: int = 0  # the size of pending input that the intake has not seen yet
     _backlog: bytes = b""  # bytes that the transport delivered although reading was paused
     _active_since_ping: bool = False  # whether bytes arrived since the last ping round
@@ -142,7 +142,7 @@ class BaseSession(ABC, Generic[F]):
     def _run(self, frames: Iterator[F]) -> None:
         """Process frames until none is left, the turn is over, or the session must wait.
 
-        An implementation must call `_end_turn` last.
+        An implementation must call `_end_slice` last.
         """
 
     @property
@@ -216,10 +216,10 @@ class BaseSession(ABC, Generic[F]):
             self._upload = None
 
         size_bytes = len(data) + incomplete_bytes
-        if not self._manager.turns.may_begin(self.account.name):
+        if not self._manager.scheduler.may_begin(self.account.name):
             self._unreported_bytes = size_bytes
-            self._wait_for_turn()
-        elif self._take_turn(size_bytes):
+            self._wait_for_slice()
+        elif self._begin_slice(size_bytes):
             self._run(self._feed(data))
             return
         # The scheduler or the intake continues with these frames later.
@@ -241,7 +241,7 @@ class BaseSession(ABC, Generic[F]):
                 self.show_life()
         self._upload = now_s, self.link.queued_bytes
 
-    def _take_turn(self, size_bytes: int) -> bool:
+    def _begin_slice(self, size_bytes: int) -> bool:
         """Return whether the intake permits a turn now. If not, it calls `_on_admitted` later.
 
         A client that has not logged in yet never waits for the intake.
@@ -249,25 +249,25 @@ class BaseSession(ABC, Generic[F]):
         self._unreported_bytes = 0
         if not self._is_open or self._broker.intake.take(self.usage, size_bytes, self._on_admitted):
             return True
-        self._is_turn_over = True
+        self._is_slice_over = True
         return False
 
     def _on_admitted(self) -> None:
         """Continue without asking the intake again, because it has just admitted the input."""
-        self._is_turn_over = False
+        self._is_slice_over = False
         if self._can_resume():
             self._run_pending()
 
     def resume(self) -> None:
         """Continue with the pending frames, unless a reason to pause remains."""
-        if self._can_resume() and self._take_turn(self._unreported_bytes):
+        if self._can_resume() and self._begin_slice(self._unreported_bytes):
             self._run_pending()
 
     def _can_resume(self) -> bool:
         if self._pending_frames is None or self._ignores_input:
             return False
         must_wait = (
-            self._is_turn_over or self.is_authenticating or self.link.is_stopped or self.holds
+            self._is_slice_over or self.is_authenticating or self.link.is_stopped or self.holds
         )
         return not must_wait
 
@@ -284,34 +284,34 @@ class BaseSession(ABC, Generic[F]):
         if self._is_disconnected and self._pending_frames is None:
             self.on_closed("client closed")
 
-    def _wait_for_turn(self) -> None:
-        self._is_turn_over = True
-        self._manager.turns.wait(self.account.name, self)
+    def _wait_for_slice(self) -> None:
+        self._is_slice_over = True
+        self._manager.scheduler.wait(self.account.name, self)
 
-    def on_next_turn(self) -> None:
+    def on_next_slice(self) -> None:
         """Continue, because the other connections have had their turn."""
-        self._is_turn_over = False
+        self._is_slice_over = False
         self.resume()
 
-    def _end_turn(
+    def _end_slice(
         self,
         frames: Iterator[F],
         start_s: float,
         messages: int,
         size_bytes: int,
         *,
-        is_turn_over: bool,
+        is_slice_over: bool,
     ) -> None:
         """Account for a turn. If the session must wait, keep the rest of `frames` and pause.
 
-        `is_turn_over` says that the time of the turn has run out.
+        `is_slice_over` says that the time of the turn has run out.
         """
         link, manager = self.link, self._manager
         self.in_msgs += messages
         manager.traffic.in_msgs += messages
         manager.traffic.in_bytes += size_bytes
         used_s = manager.clock.monotonic_s() - start_s
-        manager.turns.on_used(self.account.name, used_s)
+        manager.scheduler.on_used(self.account.name, used_s)
         self._broker.intake.on_used(self.usage, used_s, messages, size_bytes)
         if link.is_closing and link.is_stopped:
             return
@@ -320,15 +320,15 @@ class BaseSession(ABC, Generic[F]):
         # before that work is done. Otherwise it could add work faster than the broker finishes it.
         when_sink_is_done = self._broker.publisher.slowed.get(self.id)
         if when_sink_is_done is not None:
-            self._is_turn_over = True
-            when_sink_is_done.append(self._wait_for_turn)
-        elif is_turn_over:
-            self._is_turn_over = True
-            waits_for_fanout = self._broker.fanout.hold(start_s, self._wait_for_turn)
+            self._is_slice_over = True
+            when_sink_is_done.append(self._wait_for_slice)
+        elif is_slice_over:
+            self._is_slice_over = True
+            waits_for_fanout = self._broker.fanout.hold(start_s, self._wait_for_slice)
             if not waits_for_fanout:
-                self._wait_for_turn()
+                self._wait_for_slice()
 
-        if link.is_stopped or self._is_turn_over or self.is_authenticating or self.holds:
+        if link.is_stopped or self._is_slice_over or self.is_authenticating or self.holds:
             self._pending_frames = frames
             link.pause_reading()
 
@@ -419,7 +419,7 @@ class BaseSession(ABC, Generic[F]):
         if self._wrong_credentials is None:
             if now >= self._deadline_s:
                 self.refuse(Refusal.LATE)
-        elif self._manager.auth_errors.take_turn(self.network, self._wrong_credentials, now):
+        elif self._manager.auth_errors.try_acquire(self.network, self._wrong_credentials, now):
             self._close_unauthorized()
 
     def _on_access_ended(self) -> None:
@@ -551,7 +551,7 @@ class BaseSession(ABC, Generic[F]):
         although reading is paused, and closing now would lose the messages that wait for a turn.
         """
         self._is_disconnected = (
-            self._is_turn_over and self._pending_frames is not None and not self._ignores_input
+            self._is_slice_over and self._pending_frames is not None and not self._ignores_input
         )
         if not self._is_disconnected:
             self.on_closed(reason)

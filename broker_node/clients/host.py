@@ -84,7 +84,7 @@ class SessionHost(ConnectionHost, Protocol):
     info: dict[str, object]
     websockets: Mapping[str, str]
     timers: TimerHeap
-    turns: InputScheduler
+    scheduler: InputScheduler
     subscriptions: Shares
     new_tally: Callable[[], RequestTally | None]
     close_expired: Callable[[Session], None]

@@ -1,7 +1,7 @@
-"""Decides whose input the event loop processes next (docs/design/core.md#taking-turns).
+"""Decides whose input the event loop processes next (docs/design/core.md#time-slices).
 
-The input of a connection is processed for TURN_S, and then the connection waits for its next turn.
-The connections of one user also share their time: when they have used ACCOUNT_TURN_S in one
+The input of a connection is processed for SLICE_S, and then the connection waits for its next turn.
+The connections of one user also share their time: when they have used ACCOUNT_SLICE_S in one
 iteration of the event loop, that user's other connections wait. In each iteration, one user with
 waiting connections continues.
 
@@ -17,13 +17,13 @@ from typing import Protocol
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from mq9.common.base.shares import Shares
-from mq9.common.config.limits import ACCOUNT_TURN_S
+from mq9.common.config.limits import ACCOUNT_SLICE_S
 
 
-class TurnTaker(Protocol):
+class InputSource(Protocol):
     """A connection with input."""
 
-    def on_next_turn(self) -> None:
+    def on_next_slice(self) -> None:
         """Process the input."""
 
 
@@ -39,13 +39,13 @@ class InputScheduler:
         self._call_soon = hooks.call_soon
         self._accounts = accounts
         # Both the users and the connections of each user are in the order of their next turns.
-        self._waiting: dict[str, deque[TurnTaker]] = {}
+        self._waiting: dict[str, deque[InputSource]] = {}
         self._used_s: dict[str, float] = {}  # by user, in this iteration, if others are connected
         self._is_scheduled = False
 
     def may_begin(self, user: str) -> bool:
         """Return whether a connection may process new input at once. Otherwise it must `wait`."""
-        has_time = user not in self._waiting and self._used_s.get(user, 0.0) < ACCOUNT_TURN_S
+        has_time = user not in self._waiting and self._used_s.get(user, 0.0) < ACCOUNT_SLICE_S
         if has_time or not user:
             return True
         return not self._accounts.has_others(user)
@@ -56,7 +56,7 @@ class InputScheduler:
             self._used_s[user] = self._used_s.get(user, 0.0) + seconds
             self._schedule()
 
-    def wait(self, user: str, client: TurnTaker) -> None:
+    def wait(self, user: str, client: InputSource) -> None:
         """Continue the connection in a later iteration."""
         self._waiting.setdefault(user, deque()).append(client)
         self._schedule()
@@ -75,11 +75,11 @@ class InputScheduler:
         clients = self._waiting.pop(user)
         self._schedule()
         try:
-            clients.popleft().on_next_turn()
+            clients.popleft().on_next_slice()
             # Further connections of the user continue while it has time left. If no time was
             # charged, the user has no budget to go by, and one connection per iteration continues.
-            while clients and 0 < self._used_s.get(user, 0.0) < ACCOUNT_TURN_S:
-                clients.popleft().on_next_turn()
+            while clients and 0 < self._used_s.get(user, 0.0) < ACCOUNT_SLICE_S:
+                clients.popleft().on_next_slice()
         finally:
             if clients:
                 # The user goes to the end of the queue. Connections that have just had their turn

@@ -107,7 +107,7 @@ class ConnectionManager:
         self.subscriptions = Shares(
             memory * limits.BUFFER_MEMORY_SHARE // limits.SUBSCRIPTION_BYTES
         )
-        self.turns = InputScheduler(hooks, self._connections)
+        self.scheduler = InputScheduler(hooks, self._connections)
         # Creates the tally of a new session. A cluster replaces it, in order to move connections.
         self.new_tally: Callable[[], RequestTally | None] = lambda: None
         # A cluster replaces this too, because the requests of a client also wait at other brokers.
@@ -312,7 +312,7 @@ class ConnectionManager:
 
     def _check_subscriptions(self, ids: list[int]) -> None:
         """Compare the subscriptions of these sessions with the grants, one turn at a time."""
-        end_s = self.clock.monotonic_s() + limits.TURN_S
+        end_s = self.clock.monotonic_s() + limits.SLICE_S
         while ids and self.clock.monotonic_s() <= end_s:
             session = self.sessions.get(ids.pop())
             if session is not None:

@@ -30,7 +30,7 @@ from websockets.version import tag as websockets_version
 from broker_node.clients.connection import Connection
 from broker_node.clients.manager import ConnectionManager
 from mq9.common.base.shares import network_of
-from mq9.common.config.limits import TURN_S, WEBSOCKET_FRAME_BYTES_MAX
+from mq9.common.config.limits import SLICE_S, WEBSOCKET_FRAME_BYTES_MAX
 from mq9.common.config.settings import Settings, is_listed_origin, is_own_host, split_list, url_host
 
 log = logging.getLogger("mq9.websocket")
@@ -139,22 +139,22 @@ class WebSocketConnection(asyncio.Protocol):
         self._input += data
         if self.is_waiting:
             return
-        if self._manager.turns.may_begin(self._network):
-            self.on_next_turn()
+        if self._manager.scheduler.may_begin(self._network):
+            self.on_next_slice()
         else:
-            self._wait_for_turn()
+            self._wait_for_slice()
 
-    def _wait_for_turn(self) -> None:
+    def _wait_for_slice(self) -> None:
         self.is_waiting = True
         self._raw.pause_reading()
-        self._manager.turns.wait(self._network, self)
+        self._manager.scheduler.wait(self._network, self)
 
-    def on_next_turn(self) -> None:
+    def on_next_slice(self) -> None:
         """Process input for one turn. Even a small input can contain thousands of empty frames."""
         has_waited, self.is_waiting = self.is_waiting, False
         clock = self._manager.clock
         start_s = clock.monotonic_s()
-        end_s = start_s + TURN_S
+        end_s = start_s + SLICE_S
         content: list[bytes] = []
         position = 0
         while (
@@ -165,7 +165,7 @@ class WebSocketConnection(asyncio.Protocol):
             self._read_frames(bytes(self._input[position : position + _STEP_BYTES]), content)
             position += _STEP_BYTES
         del self._input[:position]
-        self._manager.turns.on_used(self._network, clock.monotonic_s() - start_s)
+        self._manager.scheduler.on_used(self._network, clock.monotonic_s() - start_s)
         if content:
             # The content goes in one call, because each call is a turn of the session.
             self._connection.data_received(b"".join(content))
@@ -179,7 +179,7 @@ class WebSocketConnection(asyncio.Protocol):
         if self._raw.is_closing():
             self._input.clear()
         elif self._input:
-            self._wait_for_turn()
+            self._wait_for_slice()
         elif self._has_ended:
             self._end_input()
             self._raw.close()

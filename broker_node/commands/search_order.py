@@ -25,7 +25,7 @@ class _Outcome(msgspec.Struct):
 _outcomes: Final = msgspec.json.Decoder(_Outcome)
 
 
-def require_turn(request: Request) -> None:
+def require_order(request: Request) -> None:
     """Give a request its place, and raise NotLoaded if an earlier one for its mailbox waits.
 
     A single server also keeps the order of a connection across mailboxes.
@@ -73,13 +73,13 @@ def _may_overtake(request: Request) -> bool:
     return request.command.scope is Scope.BROKER
 
 
-def in_turn(broker: Broker, author: Author | None, burst: list[Publish]) -> list[Publish]:
+def unblocked_prefix(broker: Broker, author: Author | None, burst: list[Publish]) -> list[Publish]:
     """Return the requests at the start of a burst that need not wait for an earlier one."""
     lanes, user = broker.access.searches.lanes, name_of_user(author)
-    if _keeps_connection_order(broker):  # Only `require_turn` knows the connection of a request.
+    if _keeps_connection_order(broker):  # Only `require_order` knows the connection of a request.
         return [] if any(lane.user == user for lane in lanes) else burst
 
-    def has_turn(message: Publish) -> bool:
+    def is_unblocked(message: Publish) -> bool:
         return Lane(user, broker.route(message.subject).argument) not in lanes
 
-    return list(takewhile(has_turn, burst))
+    return list(takewhile(is_unblocked, burst))

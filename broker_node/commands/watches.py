@@ -133,7 +133,7 @@ class Watches:
             cursor=decode_cursor(body.after, _Cursor()),
             deadline_s=self._clock.monotonic_s() + wait_ms / 1000,
         )
-        self._serve_in_turn(watch)
+        self._queue_for_serving(watch)
 
     def tick(self) -> None:
         """Continue the requests whose log has changed, or whose time is over."""
@@ -147,7 +147,7 @@ class Watches:
         for watch in due:
             self._stop_waiting(watch)
         for watch in due:
-            self._serve_in_turn(watch)
+            self._queue_for_serving(watch)
 
     def end_waits(self, client_id: int) -> None:
         """Reject the waiting requests of a client, which then repeats them."""
@@ -166,7 +166,7 @@ class Watches:
         for client_id in list(self._waiting):
             self.end_waits(client_id)
 
-    def _serve_in_turn(self, watch: _Watch) -> None:
+    def _queue_for_serving(self, watch: _Watch) -> None:
         """Serve a request as a scan, because one change can concern thousands of requests."""
 
         def serve() -> Scan:

@@ -51,7 +51,7 @@ from broker_node.base.loop_hooks import Cancellable, LoopHooks
 from broker_node.base.memory import available_bytes
 from broker_node.base.scans import ScanQueue
 from broker_node.base.subjects import COMMAND_PREFIX, DONE_PREFIX, PUBLIC_LIST
-from broker_node.base.timers import TimerTurns
+from broker_node.base.timers import TimerBudget
 from broker_node.base.tracing import open_tracing
 from broker_node.commands.agent_mailboxes import create_missing
 from broker_node.commands.audit import Audit
@@ -64,7 +64,7 @@ from broker_node.commands.request import Effect, Permission, Request, RequestBur
 from broker_node.commands.request_ids import run_once
 from broker_node.commands.routing.judge import Judge
 from broker_node.commands.routing.scout import RegistryScout
-from broker_node.commands.search_order import in_turn, require_turn
+from broker_node.commands.search_order import require_order, unblocked_prefix
 from broker_node.commands.table import COMMANDS, Commands, resolve
 from broker_node.commands.watches import Watches, announce_changed_agents
 from broker_node.commands.windows import acknowledge
@@ -378,7 +378,7 @@ class Broker:
             flows=self.flows,
             active={},
             scans=self.scans,
-            timer_turns=TimerTurns(self.clock, self.hooks),
+            timer_budget=TimerBudget(self.clock, self.hooks),
             waits=WaitLimiter(),
             memory=MemoryStore(self.memory),
             accounts=self.accounts,
@@ -639,7 +639,7 @@ class Broker:
         """
         try:
             if self.access.searches.lanes:
-                burst = in_turn(self, requests.author, burst)
+                burst = unblocked_prefix(self, requests.author, burst)
             if burst and self.access.checks is not None:
                 # The batch ends at the first message that the content policy must examine.
                 burst = burst[: count_clean(self.access.checks, requests, burst)]
@@ -690,7 +690,7 @@ class Broker:
             if not request.is_authorized:
                 raise RuntimeError("a request has not passed the gate")
             if self.access.checks is not None or self.access.searches.lanes:
-                require_turn(request)
+                require_order(request)
             command = request.command
             effect = command.effect
             if command.scope is not _BROKER:

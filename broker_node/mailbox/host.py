@@ -10,7 +10,7 @@ from broker_node.access.control import AccessControl
 from broker_node.base.counters import Counters
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.base.scans import ScanQueue
-from broker_node.base.timers import TimerTurns
+from broker_node.base.timers import TimerBudget
 from broker_node.mailbox.accounts import Accounts
 from broker_node.mailbox.context.histories import Histories
 from broker_node.mailbox.disk_space import DiskSpace
@@ -86,7 +86,7 @@ class PartitionHost(NamedTuple):
     # By address: the mailboxes that the open partitions have in memory.
     active: dict[bytes, Mailbox]
     scans: ScanQueue
-    timer_turns: TimerTurns
+    timer_budget: TimerBudget
     waits: WaitLimiter
     memory: MemoryStore  # the store of the mailboxes in memory
     accounts: Accounts

@@ -117,7 +117,7 @@ async def completed(page: Page) -> Page:
     return page
 
 
-def _in_turns(
+def _in_slices(
     items: Iterable[Item], rows_of: Callable[[Item], int], show: Callable[[Item], Page]
 ) -> Iterator[Page | None]:
     """Yield the items of one list of a page.
@@ -253,7 +253,7 @@ def connz(server: Server, query: Query) -> Page:
         "total": len(sessions),
         "offset": offset,
         "limit": limit,
-        "connections": _in_turns(chosen, lambda session: 10 + len(session.subscriptions), show),
+        "connections": _in_slices(chosen, lambda session: 10 + len(session.subscriptions), show),
     }
 
 
@@ -374,7 +374,7 @@ def mailz(server: Server, query: Query) -> Page:
         "mailboxes": (
             _largest(partitions, min(limit, MAILBOXES_SORTED_MAX), _SORT_KEYS[sort])
             if sort
-            else _in_turns(
+            else _in_slices(
                 list(islice(active, offset, offset + limit)),
                 lambda item: describing_rows(item[1]),
                 _mailbox,

@@ -23,7 +23,7 @@ class PartitionTimer:
         self._clock = host.clock
         self._hooks = host.hooks
         self._owner = host.owner
-        self._turns = host.timer_turns
+        self._budget = host.timer_budget
         self._timers = timers
         self._next_call: Cancellable | None = None
         self._due_s = 0.0
@@ -39,7 +39,7 @@ class PartitionTimer:
             self._next_call.cancel()
         self._due_s = deadline_s
         wait_s = max(0.0, deadline_s - self._clock.monotonic_s())
-        self._next_call = self._hooks.call_later(wait_s, partial(self._turns.run, self._run))
+        self._next_call = self._hooks.call_later(wait_s, partial(self._budget.run, self._run))
 
     def call_when_served(self, call: Callable[[], None]) -> None:
         """Call a function soon, when the broker may serve, or when the partition has closed."""
@@ -56,7 +56,7 @@ class PartitionTimer:
             self.run_at(self._clock.monotonic_s() + FORWARD_RETRY_S)
             return
         timers = self._timers()
-        timers.run_due(self._clock.monotonic_s(), self._turns.has_time)
+        timers.run_due(self._clock.monotonic_s(), self._budget.has_time)
         deadline_s = timers.next_deadline_s()
         if deadline_s is not None:
             self.run_at(deadline_s)

@@ -89,7 +89,7 @@ class GrowingServer(Server):
             if settings.access_file:
                 # the first broker may bring other users
                 if settings.first_broker != settings.node_id:
-                    await wait.until(partial(first_broker.check_turn, client, settings))
+                    await wait.until(partial(first_broker.check_current_view, client, settings))
                 if warning := await wait.until(partial(adoption.offer_users, settings, client)):
                     log.warning("%s", warning)
 

@@ -1,7 +1,7 @@
 """Delivers a message with thousands of subscribers in several turns, so that no client waits.
 
-Such a message joins a queue, which gets TURN_S in each iteration of the event loop
-(docs/design/core.md#taking-turns). Two rules apply:
+Such a message joins a queue, which gets SLICE_S in each iteration of the event loop
+(docs/design/core.md#time-slices). Two rules apply:
 
 **Order.** Each subscriber gets messages in the order of publication. Queued messages are numbered
 from 1, and finish in that order. `_last_of` has, for each receiver, the number of the last queued
@@ -24,7 +24,7 @@ from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.pubsub.sublist import Receiver, Subscription
 from mq9.common.base.clock import Clock
-from mq9.common.config.limits import FANOUT_WAITING_BYTES_MAX, TURN_S
+from mq9.common.config.limits import FANOUT_WAITING_BYTES_MAX, SLICE_S
 from mq9.nats.frames import Publish
 
 AT_ONCE_MAX: Final = 256  # subscribers that get a message without a look at the clock
@@ -72,7 +72,7 @@ class Fanout:
                     sub, message.subject, message.reply, message.header, message.payload
                 )
         if late:
-            self.add(message, late, late, exclude, in_turn=False)
+            self.add(message, late, late, exclude, begins_now=False)
 
     def add(
         self,
@@ -81,24 +81,24 @@ class Fanout:
         candidates: Iterable[Subscription],
         exclude: Receiver | None,
         *,
-        in_turn: bool,
+        begins_now: bool,
     ) -> None:
         """Queue a message for `subs`.
 
         `subs` can be lazy, because the member of a queue group is chosen only when it is reached.
-        So all `candidates`, which include `subs`, count as waiting for the message. With `in_turn`,
-        the publisher spends its own turn on the first deliveries.
+        So all `candidates`, which include `subs`, count as waiting for the message. With
+        `begins_now`, the publisher spends its own turn on the first deliveries.
         """
         entry = _QueuedMessage(message, iter(subs), exclude, [])
         self.waiting.append(entry)
         self._bytes += entry.size_bytes
         number = self._finished + len(self.waiting)
-        if in_turn or self._bytes > FANOUT_WAITING_BYTES_MAX:
+        if begins_now or self._bytes > FANOUT_WAITING_BYTES_MAX:
             self._run()
         if number <= self._finished:
             return  # All subscribers have got the message.
         self._last_of.update(dict.fromkeys(map(_client_of, candidates), number))
-        if in_turn:
+        if begins_now:
             self._unfinished = self._now_s(), entry
         self._schedule()
 
@@ -133,7 +133,7 @@ class Fanout:
         if self._is_running:
             return  # A delivery has closed an MQTT connection, which has published its will.
         self._is_running = True
-        end_s = self._now_s() + TURN_S
+        end_s = self._now_s() + SLICE_S
         try:
             while self.waiting and (
                 self._now_s() < end_s or self._bytes > FANOUT_WAITING_BYTES_MAX

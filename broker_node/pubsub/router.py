@@ -74,7 +74,7 @@ class CoreRouter:
         # While any message is queued, a small one must not overtake it.
         if fanout is not None and (match.size > AT_ONCE_MAX or fanout.waiting):
             message = Publish(subject, reply, header, payload)
-            return self._deliver_in_turns(fanout, match, message, exclude)
+            return self._deliver_in_slices(fanout, match, message, exclude)
         count = 0
         for sub in match.plain:
             if sub.client is not exclude:
@@ -87,20 +87,20 @@ class CoreRouter:
                 count += 1
         return count
 
-    def _deliver_in_turns(
+    def _deliver_in_slices(
         self,
         fanout: Fanout,
         match: Match,
         message: Publish,
         exclude: Receiver | None,
         *,
-        in_turn: bool = True,
+        begins_now: bool = True,
     ) -> int:
         """Give a message to the fanout. Returns 1 if it has receivers, and otherwise 0."""
         chosen_members = (self._choose(members, exclude) for members in match.queues)
         subs = chain(match.plain, filter(None, chosen_members))
         if match.size > AT_ONCE_MAX:
-            fanout.add(message, subs, match.candidates(), exclude, in_turn=in_turn)
+            fanout.add(message, subs, match.candidates(), exclude, begins_now=begins_now)
         else:
             fanout.deliver(message, subs, exclude)
         return int(any(sub.client is not exclude for sub in match.candidates()))

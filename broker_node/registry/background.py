@@ -195,7 +195,7 @@ class RegistryThreads:
 
     def _run_callbacks(self) -> None:
         # If a callback raises, or the registry closes, the others must still run.
-        self.scans.run_in_turns(
+        self.scans.run_in_slices(
             "#callbacks", self._callback_steps(), lambda _: self._run_callbacks()
         )
 

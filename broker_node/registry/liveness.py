@@ -33,7 +33,7 @@ from mq9.common.base.clock import Clock
 from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error
 
-_VISITS_PER_TURN: Final = internal_bound("registry.liveness.visits_per_turn", 64)  # 1 ms
+_VISITS_PER_SLICE: Final = internal_bound("registry.liveness.visits_per_slice", 64)  # 1 ms
 # After this time, a loaded agent without a sign of life is silent, however rare its heartbeats.
 _RESUMED_MS_MAX: Final = 600_000
 
@@ -73,7 +73,7 @@ class Liveness:
         self._call_soon = call_soon
         self._lapses: Deadlines[Lease] = Deadlines(lambda lease: lease.lapses_ms)
         self._visits: dict[Agent, None] = {}
-        self._has_next_turn = False
+        self._is_scheduled = False
 
     # --- Heartbeats -------------------------------------------------------------------------------
 
@@ -293,14 +293,14 @@ class Liveness:
     def _visit_members(self, *leases: Lease) -> None:
         for lease in leases:
             self._visits.update(dict.fromkeys(lease.members))
-        if not self._has_next_turn:
+        if not self._is_scheduled:
             self._step()
 
     def _step(self) -> None:
-        for _ in range(min(len(self._visits), _VISITS_PER_TURN)):
+        for _ in range(min(len(self._visits), _VISITS_PER_SLICE)):
             self._visit(self._visits.popitem()[0])
-        self._has_next_turn = bool(self._visits)
-        if self._has_next_turn:
+        self._is_scheduled = bool(self._visits)
+        if self._is_scheduled:
             self._call_soon(self._step)
 
     def _visit(self, agent: Agent) -> None:

@@ -95,7 +95,7 @@ class RegistryScans:
         A user with many unfinished scans waits, because each begun scan holds its candidates.
         """
         if not (self._queue.has_few(_OWNER, user) and self._ends_at_once(scan, fail)):
-            self.run_in_turns(user, scan, fail)
+            self.run_in_slices(user, scan, fail)
 
     def _ends_at_once(self, scan: Steps[None], fail: Fail) -> bool:
         """Run the first steps. A scan that one of them starts shares their budget."""
@@ -115,7 +115,7 @@ class RegistryScans:
             self._depth -= 1
         return False
 
-    def run_in_turns(self, user: str, scan: Steps[None], fail: Fail) -> None:
+    def run_in_slices(self, user: str, scan: Steps[None], fail: Fail) -> None:
         """Run a scan within the budget of each turn. `fail` gets the error that it raises."""
         has_begun = False
         old_from_s = self._now_s() + _OLD_S

@@ -1,7 +1,7 @@
 """Loads and drops the agents of slots in steps, so that a new leader does not block its loop.
 
 A slot moves as a whole, and can have thousands of agents. `_ahead` counts the moved agents as a
-debt, of which each turn of the loop pays AGENTS_PER_TURN. So a large slot is followed by several
+debt, of which each turn of the loop pays AGENTS_PER_SLICE. So a large slot is followed by several
 turns that move nothing, which a commit and the renewal of the lease need.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-AGENTS_PER_TURN: Final = 100  # on average: about 4 ms
+AGENTS_PER_SLICE: Final = 100  # on average: about 4 ms
 # A command may load its slot early up to this debt. All slots at once would cost a large broker
 # its lease.
 AGENTS_AHEAD_MAX: Final = 2000
@@ -33,7 +33,7 @@ class SlotMoves:
         self._call_soon = call_soon
         self._waiting: list[Callable[[], None]] = []
         self._ahead = 0  # moved agents that the turns so far do not cover
-        self._has_next_turn = False
+        self._is_scheduled = False
         self._is_closed = False
 
     def is_moving(self) -> bool:
@@ -61,7 +61,7 @@ class SlotMoves:
 
     def step(self) -> None:
         """Move some slots now, and the others in the next turns."""
-        while self.is_moving() and self._ahead < AGENTS_PER_TURN:
+        while self.is_moving() and self._ahead < AGENTS_PER_SLICE:
             if self.arriving:
                 _, load = self.arriving.popitem()
                 self._ahead += load()
@@ -69,16 +69,16 @@ class SlotMoves:
                 self._ahead += self._drop_slot(min(self.leaving))
         if not self.is_moving():
             self._ahead = 0
-        elif not self._has_next_turn:
-            self._has_next_turn = True
-            self._call_soon(self._on_turn)
+        elif not self._is_scheduled:
+            self._is_scheduled = True
+            self._call_soon(self._on_next_iteration)
 
-    def _on_turn(self) -> None:
-        self._has_next_turn = False
-        self._ahead = max(self._ahead - AGENTS_PER_TURN, 0)
+    def _on_next_iteration(self) -> None:
+        self._is_scheduled = False
+        self._ahead = max(self._ahead - AGENTS_PER_SLICE, 0)
         if not self._is_closed:
             self.step()
-        while self._waiting and not (self._has_next_turn or self._is_closed):
+        while self._waiting and not (self._is_scheduled or self._is_closed):
             self._waiting.pop(0)()
 
     def close(self) -> None:

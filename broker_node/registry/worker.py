@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-from mq9.common.base.shares import TurnQueue
+from mq9.common.base.shares import RoundRobinQueue
 
 log = logging.getLogger("mq9.registry")
 
@@ -42,7 +42,7 @@ class Worker(Generic[Item]):
         self._failed = failed
         self._idle = idle
         self._group_max = group_max
-        self._items: TurnQueue[Item] = TurnQueue()
+        self._items: RoundRobinQueue[Item] = RoundRobinQueue()
         self._changed = threading.Condition()
         self._is_woken = False
         self._closed = False

@@ -354,7 +354,7 @@ class GroupCommit:
             self._reject_staged()
         elif self._close_above_bytes == _IDLE:
             self._close_above_bytes = limits.COMMIT_BYTES_MAX
-            self._call_soon(self._on_turn)
+            self._call_soon(self._on_iteration_end)
         else:
             self.close_batch()
 
@@ -367,7 +367,7 @@ class GroupCommit:
 
     # --- Committing -------------------------------------------------------------------------------
 
-    def _on_turn(self) -> None:
+    def _on_iteration_end(self) -> None:
         """Commit after the loop has processed its input.
 
         Earlier replies go out first, so that clients can work on them during the commit.
@@ -468,7 +468,7 @@ class GroupCommit:
             self._close_above_bytes = _IDLE
         elif self.stats.inline:
             # Between two inline commits, the loop must get a turn to read its sockets.
-            self._call_soon(self._on_turn)
+            self._call_soon(self._on_iteration_end)
         else:
             self._commit_next()
 
@@ -540,7 +540,7 @@ class GroupCommit:
         self._on_paused = None
         if self._is_held:
             self._is_held = False
-            self._call_soon(self._on_turn)
+            self._call_soon(self._on_iteration_end)
 
     # --- The writer thread ------------------------------------------------------------------------
 

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from broker_node.base.holdings import holds
-from mq9.common.base.shares import Shares, TurnQueue
+from mq9.common.base.shares import RoundRobinQueue, Shares
 from mq9.common.config.limits import ARCHIVE_DOWNLOADS_MAX, ARCHIVE_DOWNLOADS_WAITING_MAX
 from mq9.errors import Mq9Error, error
 
@@ -45,7 +45,7 @@ class Downloads:
         self._objects = objects
         self._on_read = on_read
         self._downloads: dict[str, _Download] = {}  # by URL
-        self._queue: TurnQueue[_Download] = TurnQueue()
+        self._queue: RoundRobinQueue[_Download] = RoundRobinQueue()
         self._places = Shares(ARCHIVE_DOWNLOADS_WAITING_MAX)
         self._running = 0
 

@@ -344,10 +344,10 @@ class PushDispatcher:
         self, mailbox: Mailbox, name: str, members: Line[PushSubscription]
     ) -> None:
         drained: set[int] = set()  # The selections of tiers that have no more messages.
-        in_turn = members.walk(lambda push: push.tiers in drained, [name])
+        in_order = members.walk(lambda push: push.tiers in drained, [name])
         group = self.groups.find(mailbox, name)
         if group is None:
-            client = next(in_turn).client
+            client = next(in_order).client
             self._create_group(mailbox, FetchParams(client.id, name, account=client.account.name))
             return
         if not group.is_start_durable:
@@ -362,13 +362,13 @@ class PushDispatcher:
                 drained.add(push.tiers)
                 return False
             if not push.is_closed:
-                members.end_turn(push)
+                members.move_to_back(push)
             return True
 
         # Each subscription first gets one message, so that all share a few messages. Then the
         # share doubles, so that a run can claim many messages.
         try:
-            ready = [push for push in in_turn if _is_ready(push) and serve(push, 1)]
+            ready = [push for push in in_order if _is_ready(push) and serve(push, 1)]
             share = 2
             while ready and share <= PUSH_WINDOW_MESSAGES:
                 ready = [push for push in ready if serve(push, share)]

@@ -54,7 +54,7 @@ HASH_OF_NOTHING: Final = f"{_PARAMETERS}{'A' * 22}${'A' * 43}"  # no password ha
 
 OnVerified = Callable[[Identity | None], None]
 IsWaiting = Callable[[], bool]
-_Turn = tuple[str, Identity | None]  # the network of the client, and the user
+_Source = tuple[str, Identity | None]  # the network of the client, and the user
 
 _NUMBERS_MAX: Final = 16_384  # passwords whose place the broker remembers, about 150 B each
 _ABANDONED_MAX: Final = 64  # checks without a client; they only run when no other check does
@@ -133,9 +133,9 @@ class PasswordVerifier:
         self._call_soon = call_soon_threadsafe
         self._threads = ThreadPoolExecutor(PASSWORD_CHECKS_MAX, "mq9-password")
         # by the key of the check; None: it is abandoned
-        self._running: dict[bytes, _Turn | None] = {}
+        self._running: dict[bytes, _Source | None] = {}
         self._started = 0
-        self._waiting: dict[_Turn, list[_QueuedCheck]] = {}  # the next turn is first
+        self._waiting: dict[_Source, list[_QueuedCheck]] = {}  # the next turn is first
         # by key: their clients have gone, and perhaps sent messages before
         self._abandoned: dict[bytes, PasswordCheck] = {}
         # by the key of the check
@@ -187,8 +187,8 @@ class PasswordVerifier:
             number = self._numbers[check.key] = self._last_number = self._last_number + 1
         return number
 
-    def _start(self, check: PasswordCheck, turn: _Turn | None) -> None:
-        self._running[check.key] = turn
+    def _start(self, check: PasswordCheck, source: _Source | None) -> None:
+        self._running[check.key] = source
         self._started += 1
         self._threads.submit(self._run, check)
 
@@ -196,19 +196,19 @@ class PasswordVerifier:
         while len(self._running) < PASSWORD_CHECKS_MAX and (taken := self._take_next()) is not None:
             self._start(*taken)
 
-    def _take_next(self) -> tuple[PasswordCheck, _Turn | None] | None:
+    def _take_next(self) -> tuple[PasswordCheck, _Source | None] | None:
         while (
-            turn := next(
+            source := next(
                 (each for each in self._waiting if each not in self._running.values()), None
             )
         ) is not None:
-            checks = self._waiting.pop(turn)
+            checks = self._waiting.pop(source)
             while checks:
                 check = checks.pop(-(self._started % 2)).check
                 if any(is_waiting() for _, is_waiting in self._clients[check.key]):
                     if checks:
-                        self._waiting[turn] = checks  # at the end
-                    return check, turn
+                        self._waiting[source] = checks  # at the end
+                    return check, source
                 self._abandoned[check.key] = check
                 if len(self._abandoned) > _ABANDONED_MAX:
                     oldest = next(iter(self._abandoned))

@@ -29,7 +29,7 @@ log = logging.getLogger("mq9.monitor")
 
 _LOGGED_HOSTS_MAX: Final = 20  # a web page can send any number of names
 _HOST_CHARS_MAX: Final = 253  # of a name in the DNS
-_SAMPLES_PER_TURN: Final = 30  # lines of metrics; about half a millisecond
+_SAMPLES_PER_SLICE: Final = 30  # lines of metrics; about half a millisecond
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -253,7 +253,7 @@ async def metrics_page(accept: str, registry: CollectorRegistry) -> web.Response
     for family in registry.collect():
         parts.append(encode(_Families([family])).removesuffix(ending))
         samples += len(family.samples)
-        if samples >= _SAMPLES_PER_TURN:
+        if samples >= _SAMPLES_PER_SLICE:
             samples = 0
             await asyncio.sleep(0)
     return web.Response(body=b"".join(parts) + ending, headers={"Content-Type": content_type})

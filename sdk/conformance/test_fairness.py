@@ -11,7 +11,7 @@ from sdk.conformance.driver import Driver
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
 
 
-async def test_keys_take_turns(client: Any) -> None:
+async def test_keys_alternate(client: Any) -> None:
     """Q1: a message with another `fair_key` does not wait for the backlog."""
     box = (await client.mailbox_create(ttl_s=600)).address
     for key in "aaab":

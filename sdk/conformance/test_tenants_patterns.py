@@ -125,7 +125,7 @@ async def test_loop_over_a_pattern(client: Any) -> None:
     assert (returned.msg_id, returned.deliveries) == (2, 2)
 
 
-async def test_mailboxes_take_turns(client: Any) -> None:
+async def test_mailboxes_alternate(client: Any) -> None:
     """K19: a mailbox that always has messages does not hold another one back."""
     base = token_hex(6)
     turns = dict.fromkeys((f"{base}.a", f"{base}.b"), 0)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
+from mq9.testing.work import ITERATION_CALLS_MAX, WorkCounter
 from tests.support.later import BrokersWithUsers, open_scene
 
 
@@ -12,7 +12,7 @@ from tests.support.later import BrokersWithUsers, open_scene
 @pytest.mark.parametrize(
     ("place", "is_far", "queue"), [("server", False, b""), ("a", False, b"q"), ("a", True, b"")]
 )
-def test_many_subscribers_get_a_message_in_turns_and_in_order(
+def test_many_subscribers_get_a_message_in_slices_and_in_order(
     place: str, is_far: bool, queue: bytes
 ) -> None:
     with open_scene(place) as scene:
@@ -34,7 +34,7 @@ def test_many_subscribers_get_a_message_in_turns_and_in_order(
             assert b"PONG" in other.wire.flushed
             assert (b"PONG" in sender.wire.flushed) is is_far
             loop.run()
-        assert work.most <= TURN_CALLS_MAX < work.total / 2
+        assert work.most <= ITERATION_CALLS_MAX < work.total / 2
         assert b"PONG" in sender.wire.flushed
         for reader in readers:
             third = b"3" * (899 if reader is readers[-1] else 900)
@@ -43,7 +43,7 @@ def test_many_subscribers_get_a_message_in_turns_and_in_order(
             )
 
 
-def test_timers_of_all_partitions_share_one_turn(scene: BrokersWithUsers) -> None:
+def test_timers_of_all_partitions_share_one_budget(scene: BrokersWithUsers) -> None:
     clock, loop, calls = scene.host.clock, scene.host.loop, []
     partitions = list(scene.host.broker.cluster.partitions())
 

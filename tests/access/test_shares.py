@@ -21,7 +21,7 @@ from broker_node.storage.downloads import Downloads
 from broker_node.storage.memory_store import MemoryStore
 from mq9.access.principal import Identity, Principal
 from mq9.common.base.shares import Shares, has_capacity
-from mq9.common.config.limits import SCAN_ROWS, TURN_S, WAITERS_PER_CONNECTION_MAX
+from mq9.common.config.limits import SCAN_ROWS, SLICE_S, WAITERS_PER_CONNECTION_MAX
 from mq9.errors import Mq9Error, NotLoaded
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from mq9.testing.clock import ManualClock, ManualLoop
@@ -205,41 +205,41 @@ class Busy:
     """A connection that always has input for a turn of 5 ms."""
 
     def __init__(
-        self, turns: InputScheduler, user: str, clock: ManualClock, order: list[str]
+        self, scheduler: InputScheduler, user: str, clock: ManualClock, order: list[str]
     ) -> None:
-        self.turns, self.user, self.clock, self.order = turns, user, clock, order
+        self.scheduler, self.user, self.clock, self.order = scheduler, user, clock, order
 
-    def on_next_turn(self) -> None:
+    def on_next_slice(self) -> None:
         self.order.append(self.user)
-        self.clock.advance(TURN_S)
-        self.turns.on_used(self.user, TURN_S)
+        self.clock.advance(SLICE_S)
+        self.scheduler.on_used(self.user, SLICE_S)
         if len(self.order) < 100:
-            self.turns.wait(self.user, self)
+            self.scheduler.wait(self.user, self)
 
 
 def test_users_share_the_time_and_not_their_connections() -> None:
     loop = ManualLoop(clock := ManualClock())
-    turns = InputScheduler(loop, accounts := Shares(100))
+    scheduler = InputScheduler(loop, accounts := Shares(100))
     accounts.add("eve", 50)
-    assert turns.may_begin("eve")
-    turns.on_used("eve", 1)
-    assert turns.may_begin("eve"), "nobody else is connected"
+    assert scheduler.may_begin("eve")
+    scheduler.on_used("eve", 1)
+    assert scheduler.may_begin("eve"), "nobody else is connected"
     accounts.add("bob")
-    turns.on_used("eve", 1)
-    assert (turns.may_begin("eve"), turns.may_begin("bob"), turns.may_begin("")) == (
+    scheduler.on_used("eve", 1)
+    assert (scheduler.may_begin("eve"), scheduler.may_begin("bob"), scheduler.may_begin("")) == (
         False,
         True,
         True,
     )
     order: list[str] = []
     for user in ["eve"] * 50 + ["bob"]:
-        turns.wait(user, Busy(turns, user, clock, order))
+        scheduler.wait(user, Busy(scheduler, user, clock, order))
     loop.run()
     assert order.count("bob") >= 30
-    assert turns.may_begin("eve")
+    assert scheduler.may_begin("eve")
 
 
-def test_scans_of_one_user_take_one_turn() -> None:
+def test_scans_of_one_user_share_one_slice() -> None:
     """A user with many connections delayed each request of others by one turn for each of them."""
     loop = ManualLoop(clock := ManualClock())
     queue = ScanQueue(clock, loop.call_soon)
@@ -260,7 +260,7 @@ def test_scans_of_one_user_take_one_turn() -> None:
     assert order.count("eve") == 49 * 10
 
 
-def test_searches_of_one_user_take_one_turn() -> None:
+def test_searches_of_one_user_share_one_slice() -> None:
     groups: SimpleQueue[list[str]] = SimpleQueue()
     may_continue = Event()
 
@@ -415,7 +415,7 @@ class BusyClock(ManualClock):
         return super().monotonic_s()
 
 
-def test_empty_websocket_frames_take_turns() -> None:
+def test_empty_websocket_frames_yield() -> None:
     """240 kB of pings without content held the broker for a second, before any login."""
     rig = SocketlessConnection(clock=BusyClock())
     connection = WebSocketConnection(rig.manager)

@@ -14,7 +14,7 @@ from mq9.access.identities import new_api_key
 from mq9.access.policy import OPERATOR
 from mq9.access.principal import Author
 from mq9.protocol.address import HIDDEN
-from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
+from mq9.testing.work import ITERATION_CALLS_MAX, WorkCounter
 from tests.support.later import BrokersWithUsers, open_scene
 
 THING = Activity("thing")
@@ -47,7 +47,7 @@ def test_stop_ends_when_a_never_line_expires(
 
 
 @pytest.mark.slow
-def test_many_stops_end_in_turns_or_with_their_mailbox(scene: BrokersWithUsers) -> None:
+def test_many_stops_end_in_slices_or_with_their_mailbox(scene: BrokersWithUsers) -> None:
     author, stops, resumed = (
         scene.client().access.author,
         scene.host.broker.partition.mailboxes.stops,
@@ -65,7 +65,7 @@ def test_many_stops_end_in_turns_or_with_their_mailbox(scene: BrokersWithUsers) 
     with WorkCounter(scene.host.loop) as work:
         scene.grant("eve may send box")
     assert (resumed, len(stops)) == (["box"] * 5000, 0)
-    assert work.most <= TURN_CALLS_MAX < work.total
+    assert work.most <= ITERATION_CALLS_MAX < work.total
 
 
 def test_removed_user_differs_from_other_authors(scene: BrokersWithUsers) -> None:

@@ -77,10 +77,10 @@ def test_same_result_on_every_way(site: TargetMailbox, way: Way) -> None:
     assert sent("eve may send target until=2027-01-01") == []
     assert sent("eve may send target until=2027-02-01") == [(1, "normal")]
     # the broker retries until the limit permits them
-    in_turn = way in (by_dead_letter, by_schedule, by_stream_schedule)
+    is_indirect = way in (by_dead_letter, by_schedule, by_stream_schedule)
     # it also reads
     assert len(sent("eve may send target rate=2/s", times=3)) == (
-        3 if in_turn else 1 if way in ONLY_TEXT else 2
+        3 if is_indirect else 1 if way in ONLY_TEXT else 2
     )
 
 

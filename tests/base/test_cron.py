@@ -11,7 +11,7 @@ import pytest
 from broker_node.base.cron import Cron, parse_cron, parse_zone
 from mq9.errors import Mq9Error
 from mq9.testing.clock import ManualClock, ManualLoop
-from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
+from mq9.testing.work import ITERATION_CALLS_MAX, WorkCounter
 from tests.base.calendar_model import RULES, START_S, ZONES, changes_s, times_s
 
 
@@ -229,4 +229,4 @@ def test_impossible_day_takes_little_work(years: str) -> None:
     cron = Cron(parse_cron(f"0 0 0 */31,{days} * mon#5 {years}"), "UTC")
     with WorkCounter(ManualLoop(ManualClock())) as work:
         assert cron.after(1_800_000_000) == 0
-    assert work.total <= TURN_CALLS_MAX // 3
+    assert work.total <= ITERATION_CALLS_MAX // 3

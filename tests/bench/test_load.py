@@ -36,7 +36,9 @@ def test_it_loads_a_mailbox(shared_server: ServerProcess, tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-def test_it_loads_nodes_and_mailboxes_in_turn(shared_server: ServerProcess, tmp_path: Path) -> None:
+def test_it_loads_nodes_and_mailboxes_round_robin(
+    shared_server: ServerProcess, tmp_path: Path
+) -> None:
     client = shared_server.raw()
     target = Target("mq9", shared_server.port, client, is_mq9=True)
     names = [target.fresh() for _ in range(3)]

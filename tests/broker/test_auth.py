@@ -198,7 +198,7 @@ def test_ipv6_addresses_count_as_their_64_network(address: str, network: str) ->
 def test_repeated_wrong_credentials_do_not_wait_and_delay_nobody() -> None:
     schedule = ErrorSchedule()
     attempts = (1, 0.0), (1, 0.3), (2, 0.3), (1, 1.9), (2, 2.0)
-    assert [schedule.take_turn("network", *each) for each in attempts] == [
+    assert [schedule.try_acquire("network", *each) for each in attempts] == [
         True,
         True,
         False,
@@ -210,7 +210,7 @@ def test_repeated_wrong_credentials_do_not_wait_and_delay_nobody() -> None:
 def test_size_of_the_error_schedule_is_limited() -> None:
     schedule = ErrorSchedule()
     assert all(
-        schedule.take_turn(f"network {number}", 1, 0.0)
+        schedule.try_acquire(f"network {number}", 1, 0.0)
         for number in range(AUTH_ERROR_NETWORKS_MAX + 100)
     )
     assert len(schedule._latest) == AUTH_ERROR_NETWORKS_MAX

@@ -170,7 +170,7 @@ def test_client_with_unread_replies_is_paused(host: Host, any_loop: Any) -> None
 # --- Clients that send more than the broker can process at once --------------------------------------------------------
 
 
-def test_long_input_is_processed_in_short_turns() -> None:
+def test_long_input_is_processed_in_short_iterations() -> None:
     """The other connections have their turn in between, and the order of the input stays."""
     rig = SocketlessConnection(clock=BusyClock())
     # the messages of a queue group are processed one by one
@@ -180,16 +180,16 @@ def test_long_input_is_processed_in_short_turns() -> None:
     messages = [b"%02d" % number for number in range(100)]
     frames = [b"PUB a 2\r\n%b\r\n" % message for message in messages]
     rig.feed(b"".join(frames[:60]))
-    turns = [session.in_msgs]
+    iterations = [session.in_msgs]
     rig.feed(b"".join(frames[60:]))  # the TLS layer delivers data although reading is paused
     while session.in_msgs < 100:
         rig.loop.turn()
-        turns.append(session.in_msgs)
-    assert max(after - before for before, after in itertools.pairwise([0, *turns])) <= 20
+        iterations.append(session.in_msgs)
+    assert max(after - before for before, after in itertools.pairwise([0, *iterations])) <= 20
     assert re.findall(rb"MSG a 1 2\r\n(..)\r\n", rig.finish()) == messages
 
 
-def test_busy_clients_together_have_one_turn_in_each_iteration() -> None:
+def test_busy_clients_together_have_one_slice_in_each_iteration() -> None:
     """Ten clients that sent too much delayed the others ten times as long as one."""
     rig = SocketlessConnection(clock=BusyClock())
     connections = [

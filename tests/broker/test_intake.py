@@ -125,9 +125,9 @@ def test_endless_work_stops_producers_only_at_the_hard_limit(
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("turns", [0, 1])
+@pytest.mark.parametrize("iterations", [0, 1])
 async def test_tasks_count_until_they_end_also_if_they_are_cancelled(
-    site: ControlledIntake, turns: int
+    site: ControlledIntake, iterations: int
 ) -> None:
     """They belong to one connection. With a turn, some are admitted, but have not continued yet."""
     usage, inside = Usage(), list[int]()
@@ -142,9 +142,9 @@ async def test_tasks_count_until_they_end_also_if_they_are_cancelled(
     assert (inside, len(site.intake.waiting)) == ([0, 1], 4)
     tasks[0].cancel()
     await checkpoint()
-    for _ in range(turns):
+    for _ in range(iterations):
         site.wait()
-    assert len(site.intake.waiting) == 4 - turns
+    assert len(site.intake.waiting) == 4 - iterations
     for task in tasks:
         task.cancel()
     await asyncio.wait(tasks)

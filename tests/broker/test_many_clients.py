@@ -12,7 +12,7 @@ import pytest
 from broker_node.clients.lame_duck import closing_groups
 from broker_node.clients.manager import PINGS_PER_TICK, WRITES_AT_ONCE
 from broker_node.process.server import most_clients
-from mq9.common.config.limits import TURN_S
+from mq9.common.config.limits import SLICE_S
 from mq9.common.config.settings import Settings
 from mq9.testing.clock import ManualClock
 from tests.broker.hosted import Hosted
@@ -44,7 +44,7 @@ def _read(wires: list[Wire]) -> int:
     return received
 
 
-def _most_in_one_turn(rig: SocketlessConnection, wires: list[Wire]) -> tuple[int, int]:
+def _most_in_one_iteration(rig: SocketlessConnection, wires: list[Wire]) -> tuple[int, int]:
     """Let the event loop run. Returns how many clients have received something, at most in one iteration and in all of them."""
     counts = [0]
     while rig.loop.turn():
@@ -68,7 +68,7 @@ def test_pings_of_clients_that_connected_together_are_spread() -> None:
     pinged: list[int] = []
     while sum(pinged) < CLIENTS:
         rig.manager.sweep()
-        most, count = _most_in_one_turn(rig, wires)
+        most, count = _most_in_one_iteration(rig, wires)
         assert most <= WRITES_AT_ONCE
         assert 0 < count <= PINGS_PER_TICK
         pinged.append(count)
@@ -81,7 +81,7 @@ def test_changed_info_is_sent_to_a_few_clients_at_once() -> None:
     rig = SocketlessConnection()
     wires = _connect(rig, CLIENTS)
     rig.manager.broadcast_info()
-    assert _most_in_one_turn(rig, wires) == (WRITES_AT_ONCE, CLIENTS)
+    assert _most_in_one_iteration(rig, wires) == (WRITES_AT_ONCE, CLIENTS)
     _close(rig, wires)
 
 
@@ -89,7 +89,7 @@ class SlowClock(ManualClock):
     """Time passes whenever the broker looks at the clock."""
 
     def monotonic_s(self) -> float:
-        self.advance(TURN_S / 10)
+        self.advance(SLICE_S / 10)
         return super().monotonic_s()
 
 

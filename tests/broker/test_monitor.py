@@ -205,7 +205,7 @@ def test_pages_show_no_private_address(monitored: Hosted) -> None:
         assert b"secret" not in _get(monitored, path + "?subs=1")[1]
 
 
-def test_pages_with_many_rows_give_clients_their_turn(monitored: Hosted) -> None:
+def test_pages_with_many_rows_yield_to_clients(monitored: Hosted) -> None:
     """The lists contain None wherever the event loop serves the clients."""
     client = monitored.raw()
     for number in range(300):

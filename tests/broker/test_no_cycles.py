@@ -15,8 +15,8 @@ import pytest
 from broker_node.commands.request import Scope
 from broker_node.installed import COMMANDS
 from mq9.testing.broker import header_block
-from tests.broker.turns.scene import Scene, Sizes
-from tests.broker.turns.situations import SITUATIONS, messages_from_a_peer
+from tests.broker.iterations.scene import Scene, Sizes
+from tests.broker.iterations.situations import SITUATIONS, messages_from_a_peer
 from tests.broker.visits import PORTS, TIMEOUT_S, VISITS, Door
 from tests.cluster.processes import Cluster
 from tests.mailbox.mailbox_with_users import MailboxWithUsers, on_both

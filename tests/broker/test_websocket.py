@@ -168,7 +168,7 @@ async def test_invalid_frame_closes_only_its_connection(host: Host, frame: bytes
         await _exchange(other, b'CONNECT {"verbose":false}\r\nPING\r\n', b"PONG")
 
 
-async def test_thousands_of_empty_frames_take_several_turns(start_server: MakeServer) -> None:
+async def test_thousands_of_empty_frames_take_several_iterations(start_server: MakeServer) -> None:
     """All of them are processed, in order, also if the client sends nothing after them."""
     server = start_server(ws_port=0)
     reader, writer = await asyncio.open_connection(

@@ -19,9 +19,9 @@ DUE = 20_000
 LONG_DUE = int(os.environ.get("MQ9_TEST_TIMERS", "1000000"))
 # just below the number that one timer promotes at once: many timers with much work each
 PER_MAILBOX = 250
-TURNS_OF_A_SEND = 4
+ITERATIONS_OF_A_SEND = 4
 SLACK = 300  # the last step may exceed the limit, and the SEND itself counts
-TURNS_MAX = 100_000
+ITERATIONS_MAX = 100_000
 
 
 class CountingStore(MemoryStore):
@@ -47,7 +47,7 @@ class BrokerUnderTest:
         for name in (*self.names, "quiet"):
             self.client.command("MAILBOX.CREATE", {"name": name})
         self.work_max = 0  # work in one turn
-        self.turns = 0
+        self.iterations = 0
         self.slowest_send = 0  # turns
 
     def in_each_mailbox(self, call: Callable[[InProcessClient, str], object]) -> None:
@@ -62,23 +62,23 @@ class BrokerUnderTest:
         done, sent, began, loop = work(), b"", 0, self.broker.loop
         while done < total or sent:
             if not sent:
-                sent, began = self.client.publish("MSG.SEND.quiet", b"hello"), self.turns
+                sent, began = self.client.publish("MSG.SEND.quiet", b"hello"), self.iterations
             if not loop.turn():
                 self.broker.clock.advance(0.25)  # the rest waits for the next tick
-            self.turns += 1
+            self.iterations += 1
             now = work()
             self.work_max = max(self.work_max, now - done)
             done = now
             if self.client.replies(sent):
-                self.slowest_send = max(self.slowest_send, self.turns - began)
+                self.slowest_send = max(self.slowest_send, self.iterations - began)
                 sent = b""
-            assert self.turns < TURNS_MAX, f"{done} of {total} done"
+            assert self.iterations < ITERATIONS_MAX, f"{done} of {total} done"
 
     def check(self, title: str, count: int, limit: int) -> None:
-        figures = f"{self.turns:,} turns, at limit {self.work_max:,} in one, a SEND took {self.slowest_send}"
+        figures = f"{self.iterations:,} iterations, at limit {self.work_max:,} in one, a SEND took {self.slowest_send}"
         report(f"{count:,} {title} at once", figures)
         assert self.work_max <= limit + SLACK
-        assert self.slowest_send <= TURNS_OF_A_SEND
+        assert self.slowest_send <= ITERATIONS_OF_A_SEND
         self.broker.close()
 
 
@@ -151,12 +151,12 @@ def waiting(count: int) -> None:
     "run",
     [leased, *(pytest.param(run, marks=pytest.mark.slow) for run in (delayed, expiring, waiting))],
 )
-def test_many_timers_at_once_cost_bounded_turns(run: Callable[[int], None]) -> None:
+def test_many_timers_at_once_cost_bounded_iterations(run: Callable[[int], None]) -> None:
     run(DUE)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("run", [delayed, expiring, leased])
-def test_a_million_timers_at_once_cost_bounded_turns(run: Callable[[int], None]) -> None:
+def test_a_million_timers_at_once_cost_bounded_iterations(run: Callable[[int], None]) -> None:
     run(LONG_DUE)

@@ -577,7 +577,7 @@ async def test_frozen_worker_does_not_give_up_on_a_call():
     assert not [row for row in simulation.stand_in.root.rows if row["kind"] == "warning"]
 
 
-async def test_io_that_ends_in_one_turn_swaps_no_closures():
+async def test_io_that_ends_in_one_iteration_swaps_no_closures():
     async def function(_, task):
         replies = [asyncio.Future(), asyncio.Future()]
 

@@ -10,7 +10,7 @@ import pytest
 
 import mq9
 from broker_node.commands.windows import END
-from mq9.client.requests.turns import AT_ONCE
+from mq9.client.requests.limiter import AT_ONCE
 from mq9.nats import encoder
 from mq9.nats.frames import Publish
 from tests.client.server import ScriptedServer

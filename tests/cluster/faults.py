@@ -77,7 +77,7 @@ async def return_from_fault_point(cluster: Cluster) -> None:
     await cluster.settled()
 
 
-async def kill_two_in_turn(cluster: Cluster, load: Progress) -> None:
+async def kill_two_in_sequence(cluster: Cluster, load: Progress) -> None:
     """Kill the second broker as soon as the first one is in sync again."""
     first = await cluster.owner(load.mailboxes[0])
     await _kill_and_return(cluster, load, first)
@@ -157,7 +157,7 @@ FAULTS: Final = (
     kill_owner,
     kill_follower,
     kill_quickly,
-    kill_two_in_turn,
+    kill_two_in_sequence,
     kill_two_at_once,
     pause_owner,
     wipe,

@@ -149,7 +149,7 @@ class JobSimulation(LinkSpeeds, FullDiskSimulation):
     # --- The meta service and the brokers -------------------------------------------------------------------------
 
     def _plan(self) -> None:
-        for command in self.planner.turn(self.view, self.changed_rev, self.now_s):
+        for command in self.planner.plan_round(self.view, self.changed_rev, self.now_s):
             self.execute(command)
         self.at(self.now_s + INTERVAL_S_MAX, self._plan)
 

@@ -208,9 +208,9 @@ class MemoryNetwork:
         """A message was sent."""
         if self._call_soon is not None and not self._is_awake:
             self._is_awake = True
-            self._call_soon(self._turn)
+            self._call_soon(self._on_iteration)
 
-    def _turn(self) -> None:
+    def _on_iteration(self) -> None:
         self._is_awake = False
         if self.step():
             self.wake()

@@ -59,7 +59,7 @@ async def changing(events, outcome=meta.OK, rev=1):
         await session.close()
 
 
-async def test_change_is_confirmed_in_the_turn_that_applies_it():
+async def test_change_is_confirmed_in_the_iteration_that_applies_it():
     events = Events()
     async with changing(events) as session:
         for rev in (CHANGE_REV - 1, CHANGE_REV):

@@ -281,11 +281,11 @@ def pair() -> Iterator[Pair]:
 @pytest.mark.slow
 @pytest.mark.parametrize("failure", ["mailbox moves", "session moves", "link breaks"])
 def test_order_and_contexts_survive_a_change_of_leader(failure: str) -> None:
-    for turns in count():
+    for iterations in count():
         pair = Pair()
         cluster = pair.cluster
         replies = [pair.publish(number) for number in range(3)]
-        for _ in range(turns):
+        for _ in range(iterations):
             cluster.loop.turn()
         is_last = len(pair.client.received) == len(replies)
         if failure == "link breaks":
@@ -296,8 +296,10 @@ def test_order_and_contexts_survive_a_change_of_leader(failure: str) -> None:
                 cluster.slot(pair.box if failure == "mailbox moves" else pair.session), "c"
             )
         cluster.advance(2)
-        assert [pair.client.decode(reply).get("msg_id") for reply in replies] == [1, 2, 3], turns
-        assert pair.contexts() == [[], ["m0"], ["m0", "m1"]], turns
+        assert [pair.client.decode(reply).get("msg_id") for reply in replies] == [1, 2, 3], (
+            iterations
+        )
+        assert pair.contexts() == [[], ["m0"], ["m0", "m1"]], iterations
         assert pair.waiting_bytes() == 0
         cluster.close()
         if is_last:

@@ -385,7 +385,7 @@ def register_owners(nodes: DiscoveryCluster, count: int) -> list[bytes | None]:
 
 
 @pytest.mark.parametrize(("level", "requests"), [(OWNER_BATCHES, 1), (OWNER_BATCHES - 1, 9)])
-def test_lookups_of_one_turn_share_a_request(
+def test_lookups_of_one_iteration_share_a_request(
     nodes: DiscoveryCluster, level: int, requests: int
 ) -> None:
     hashes = register_owners(nodes, 6)

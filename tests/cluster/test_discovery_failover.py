@@ -13,7 +13,7 @@ import pytest
 from broker_node.cluster.routing.keepalives import Keepalives, Renewed
 from broker_node.registry.clients import Registrant
 from broker_node.registry.pulses import Renewal
-from broker_node.registry.slot_moves import AGENTS_AHEAD_MAX, AGENTS_PER_TURN, SlotMoves
+from broker_node.registry.slot_moves import AGENTS_AHEAD_MAX, AGENTS_PER_SLICE, SlotMoves
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import slot_of
 from mq9.common.config.limits import EXPIRED_CARD_KEEP_S
@@ -253,25 +253,25 @@ def test_keepalive_renews_while_other_slots_are_loading(nodes: DiscoveryCluster)
     assert msgspec.msgpack.decode(replies[0], type=Renewed).counts == [1]
 
 
-def test_large_slots_leave_turns_for_other_work() -> None:
-    turns: list[Callable[[], None]] = []
+def test_large_slots_leave_time_for_other_work() -> None:
+    scheduled: list[Callable[[], None]] = []
     loaded: list[int] = []
 
     def load(slot: int) -> int:
         loaded.append(slot)
         return AGENTS_AHEAD_MAX
 
-    moves = SlotMoves(lambda _: 0, turns.append)
+    moves = SlotMoves(lambda _: 0, scheduled.append)
     moves.arriving.update({slot: partial(load, slot) for slot in range(4)})
     moves.step()
     assert not moves.load_now(0)
-    turns.pop()()
+    scheduled.pop()()
     assert [moves.load_now(2), moves.load_now(0)] == [True, False]
-    for _ in range(AGENTS_AHEAD_MAX // AGENTS_PER_TURN):
-        turns.pop()()
+    for _ in range(AGENTS_AHEAD_MAX // AGENTS_PER_SLICE):
+        scheduled.pop()()
     assert loaded == [3, 2]
-    while turns:
-        turns.pop()()
+    while scheduled:
+        scheduled.pop()()
     assert loaded == [3, 2, 0, 1]
 
 

@@ -71,8 +71,8 @@ async def test_mailboxes_work_everywhere_when_a_broker_is_killed(cluster: Cluste
         await survivors[number % 2].subscribe(f"$mq9.AI.MAILBOX.MSG.{box}.*", cb=on_push)
     for number, box in enumerate(BOXES):
         sends = [
-            command(clients[(number + turn) % 3], f"MSG.SEND.{box}", b"early %d" % turn)
-            for turn in range(BEFORE)
+            command(clients[(number + early) % 3], f"MSG.SEND.{box}", b"early %d" % early)
+            for early in range(BEFORE)
         ]
         assert sorted(reply_body["msg_id"] for reply_body in await asyncio.gather(*sends)) == list(
             range(1, BEFORE + 1)

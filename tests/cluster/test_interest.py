@@ -18,7 +18,7 @@ from msgspec import Struct
 
 from broker_node.clients.connection import Connection, Timing
 from broker_node.clients.manager import ConnectionManager
-from broker_node.cluster.pubsub.interest import REMOVED_PER_TURN, InterestExchange
+from broker_node.cluster.pubsub.interest import REMOVED_PER_SLICE, InterestExchange
 from broker_node.cluster.pubsub.router import ClusterRouter
 from broker_node.installed import FullBroker
 from broker_node.pubsub.router import INVALID_SUBJECT, CoreRouter
@@ -517,11 +517,11 @@ def test_interest_of_a_new_link_replaces_that_of_the_old(cluster: Cluster) -> No
     assert a.request(b"PUB y r 0\r\n\r\n") == b""
 
 
-def test_large_interest_is_removed_in_many_turns(cluster: Cluster) -> None:
+def test_large_interest_is_removed_in_many_iterations(cluster: Cluster) -> None:
     """But the broker gets no message from the first turn on."""
     interest, core = cluster["a"].interest, cluster["a"].core
     source = StubLink("b")
-    subjects = [b"s.%d" % number for number in range(3 * REMOVED_PER_TURN)]
+    subjects = [b"s.%d" % number for number in range(3 * REMOVED_PER_SLICE)]
     everything = [wire.Interest(subject=subject, count=1) for subject in subjects]
     interest.on_interests(source, [wire.Interest(first=True), *everything])
     assert len(interest._remote) == len(subjects)
@@ -530,7 +530,7 @@ def test_large_interest_is_removed_in_many_turns(cluster: Cluster) -> None:
     )
     assert [core.publish(subject, b"", b"", b"", None) for subject in (b"s.7", b"s.8")] == [1, 0]
     cluster.loop.turn()
-    assert REMOVED_PER_TURN < len(interest._remote) < len(subjects)
+    assert REMOVED_PER_SLICE < len(interest._remote) < len(subjects)
     cluster.loop.run()
     assert len(interest._remote) == 1
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker_node.cluster.routing.link_backlog import ROWS_AT_ONCE, TURN_S, LinkBacklog
+from broker_node.cluster.routing.link_backlog import ROWS_AT_ONCE, SLICE_S, LinkBacklog
 from mq9.testing.clock import ManualClock
 
 
@@ -18,7 +18,7 @@ class BackloggedLinks:
         self.backlog = LinkBacklog(self.clock, self, self.bugs.append)
 
     def handle(self, link, rows):
-        self.clock.advance(0.6 * TURN_S)
+        self.clock.advance(0.6 * SLICE_S)
         self.seen += [(link, row) for row in rows]
 
     def add(self, link, parts):
@@ -31,7 +31,7 @@ class BackloggedLinks:
         return [row for each, row in self.seen if each == link]
 
 
-def test_flood_is_processed_in_turns_and_in_order():
+def test_flood_is_processed_in_slices_and_in_order():
     scene = BackloggedLinks()
     scene.add("a", 5)
     scene.backlog.add(scene.handle, "a", ["gone"])
@@ -46,7 +46,7 @@ def test_flood_is_processed_in_turns_and_in_order():
     assert len(scene.rows_of("b")) == ROWS_AT_ONCE
 
 
-def test_links_take_turns():
+def test_links_alternate():
     scene = BackloggedLinks()
     scene.add("a", 10)
     scene.add("b", 1)

@@ -13,7 +13,7 @@ from tests.cluster.in_process_steps import fetch
 
 
 @pytest.mark.slow
-def test_leases_of_the_same_age_are_stored_in_turns() -> None:
+def test_leases_of_the_same_age_are_stored_in_slices() -> None:
     with closing(InProcessCluster("a", shards={range(SLOTS): "a"})) as cluster:
         worker, count = cluster["a"].client(), RUN_MAX + 500
         worker.command("MAILBOX.CREATE", {"name": "box"})

@@ -217,7 +217,7 @@ async def test_link_carries_requests_and_their_replies(make: Any) -> None:
     assert a.batches[0][0] is link
 
 
-async def test_messages_of_one_turn_are_one_batch(make: Any) -> None:
+async def test_messages_of_one_iteration_are_one_batch(make: Any) -> None:
     a, b = await pair(make)
     link = await a.link(b)
     for number in range(100):
@@ -606,12 +606,12 @@ async def test_stop_leaves_no_socket_to_the_garbage_collector(
     make: Any, recwarn: pytest.WarningsRecorder
 ) -> None:
     """A connection arrives some turns before the stop."""
-    for turns in range(6):
+    for iterations in range(6):
         node = await make("a")
-        if turns:
+        if iterations:
             await checkpoint()  # the listener begins to wait
         socket.create_connection(("127.0.0.1", node.port)).close()
-        for _ in range(turns):
+        for _ in range(iterations):
             await checkpoint()
         await node.links.close()
         node.links = node._make({}, None)  # nothing refers to the stopped ones

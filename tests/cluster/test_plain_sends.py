@@ -349,19 +349,19 @@ def test_clients_share_a_row_and_get_their_own_replies(level: int, rows: list[in
     cluster.close()
 
 
-@pytest.mark.parametrize("closed_turns", range(1, 8))
+@pytest.mark.parametrize("closed_iterations", range(1, 8))
 def test_sends_keep_their_order_while_a_shard_splits(
-    cluster: InProcessCluster, closed_turns: int
+    cluster: InProcessCluster, closed_iterations: int
 ) -> None:
     """The new shards open while the leader returns messages, and later ones are on their way."""
     alice = cluster["a"].client()
     boxes = boxes_in(cluster, alice, range(3, 5))
-    for turn in range(12):
-        publish(cluster, alice, [(box, b"", b"%d" % turn) for box in boxes])
+    for iteration in range(12):
+        publish(cluster, alice, [(box, b"", b"%d" % iteration) for box in boxes])
         cluster.loop.turn()
-        if turn == 2:
+        if iteration == 2:
             cluster["b"].close_slot(2)
-        if turn == 2 + closed_turns:
+        if iteration == 2 + closed_iterations:
             cluster.shards = tuple(range(first, first + 2) for first in range(0, SLOTS, 2))
             cluster.leaders.update(dict.fromkeys(range(2, 6), ("b", 2)))
             for name in "ba":

@@ -213,9 +213,9 @@ def test_busy_queue_groups_pause_for_a_hand_over(cluster: InProcessCluster, move
 @pytest.mark.parametrize(
     ("name", "storage"), [("a", "disk"), ("b", "disk"), ("a", "memory"), ("b", "memory")]
 )
-@pytest.mark.parametrize("turns", range(5))
+@pytest.mark.parametrize("iterations", range(5))
 def test_requests_in_the_last_commit_succeed(
-    cluster: InProcessCluster, name: str, storage: str, turns: int
+    cluster: InProcessCluster, name: str, storage: str, iterations: int
 ) -> None:
     create(cluster, storage=storage)
     client = cluster[name].client()
@@ -244,7 +244,7 @@ def test_requests_in_the_last_commit_succeed(
         client.publish("MSG.SEND.box4", b"work", header_block(task="new")),
         client.publish(f"TASK.GET.box2.{task}", {}),
     ]
-    for _ in range(turns):
+    for _ in range(iterations):
         cluster.loop.turn()
     if storage == "memory" and not first(cluster).can_hand_over(stays=True):
         cluster.loop.turn()

@@ -201,8 +201,10 @@ def test_message_for_a_mailbox_that_was_removed_is_dropped(exchange: Exchange) -
 
 
 @pytest.mark.parametrize("storage", ["durable", "memory"])
-@pytest.mark.parametrize("turns", range(5))
-def test_order_stays_across_merges_and_splits(exchange: Exchange, storage: str, turns: int) -> None:
+@pytest.mark.parametrize("iterations", range(5))
+def test_order_stays_across_merges_and_splits(
+    exchange: Exchange, storage: str, iterations: int
+) -> None:
     """The merge comes while a row waits, its batch is on its way, or the target has stored it."""
     cluster, apart = exchange.cluster, {range(4): "a", range(4, SLOTS): "a"}
     cluster.reshape(apart)
@@ -218,7 +220,7 @@ def test_order_stays_across_merges_and_splits(exchange: Exchange, storage: str, 
         transfers.stage(mailbox, Transfer(target.encode(), b"", b"", payload))
 
     stage(b"1")
-    for _ in range(turns):
+    for _ in range(iterations):
         cluster.loop.turn()
     cluster.reshape({range(SLOTS): "a"})
     stage(b"2")

@@ -9,7 +9,7 @@ from typing import Any, Self
 import pytest
 
 from mq9.testing.broker import InProcessClient
-from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
+from mq9.testing.work import ITERATION_CALLS_MAX, WorkCounter
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
 from tests.mailbox.unreliable import OneBroker
 from tests.support.later import BrokersWithUsers
@@ -72,7 +72,7 @@ class MailboxWithUsers(BrokersWithUsers):
         return found
 
     @contextmanager
-    def short_turns(self, calls_max: int = TURN_CALLS_MAX) -> Iterator[None]:
+    def short_iterations(self, calls_max: int = ITERATION_CALLS_MAX) -> Iterator[None]:
         with WorkCounter(self.host.loop) as work:
             yield
         assert work.most <= calls_max, work.most

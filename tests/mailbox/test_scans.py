@@ -115,7 +115,7 @@ def test_message_to_a_mailbox_that_is_being_removed_is_rejected(broker: InProces
     assert client.command("MAILBOX.CREATE", {"name": "box"})["is_new"]
 
 
-def rows_per_turn(broker: InProcessBroker, store: CountingStore) -> Iterator[int]:
+def rows_per_iteration(broker: InProcessBroker, store: CountingStore) -> Iterator[int]:
     """The rows that the broker reads in each iteration of the event loop, until it has nothing to do."""
     is_busy = True
     while is_busy:
@@ -124,7 +124,7 @@ def rows_per_turn(broker: InProcessBroker, store: CountingStore) -> Iterator[int
         yield store.rows_read - before
 
 
-def test_many_lists_at_once_take_turns(broker: InProcessBroker, store: CountingStore) -> None:
+def test_many_lists_at_once_yield(broker: InProcessBroker, store: CountingStore) -> None:
     attacker, other = broker.client(), broker.client()
     create(attacker, (f"p{number}" for number in range(200)), public=True)
     broker.loop.run()
@@ -134,12 +134,12 @@ def test_many_lists_at_once_take_turns(broker: InProcessBroker, store: CountingS
     replies = [attacker.publish("MAILBOX.LS", {"limit": 200}) for _ in range(100)]
     late = other.publish("MAILBOX.LS", {"limit": 1})
     assert store.rows_read - before <= 2 * SCAN_ROWS
-    turns = 0
+    iterations = 0
     while not any(subject == late for subject, _, _ in other.received):
-        turns += 1
+        iterations += 1
         broker.loop.turn()
-    assert turns < 10  # the other client does not wait for the lists of the attacker
-    assert max(rows_per_turn(broker, store)) <= 2 * SCAN_ROWS
+    assert iterations < 10  # the other client does not wait for the lists of the attacker
+    assert max(rows_per_iteration(broker, store)) <= 2 * SCAN_ROWS
     assert all(len(attacker.replies(reply)) == 1 for reply in replies)
 
 
@@ -166,7 +166,7 @@ def test_waiting_fetch_examines_each_message_once(
     before = store.rows_read
     replies = [waiting.publish("MSG.FETCH.box", {**FILTERED, **body}) for _ in range(10)]
     assert store.rows_read - before <= 2 * SCAN_ROWS
-    assert max(rows_per_turn(broker, store)) <= 2 * SCAN_ROWS
+    assert max(rows_per_iteration(broker, store)) <= 2 * SCAN_ROWS
     before = store.rows_read
     sender.send("box", b"x")
     assert store.rows_read - before < 100
@@ -213,7 +213,7 @@ def test_large_messages_count_as_several_rows(
     before = store.rows_read
     replies = [client.publish(f"{command}.box", body) for _ in range(10)]
     assert store.rows_read - before <= 2 * SCAN_ROWS // 10 + 128
-    assert max(rows_per_turn(broker, store)) <= 2 * SCAN_ROWS // 10 + 128
+    assert max(rows_per_iteration(broker, store)) <= 2 * SCAN_ROWS // 10 + 128
     assert all(len(client.replies(reply)) == 1 for reply in replies)
 
 
@@ -230,7 +230,9 @@ def test_waiting_fetch_with_tags_gets_a_returned_message(broker: InProcessBroker
     assert b"found" in second.replies(reply)[0][1]
 
 
-def test_query_without_matches_takes_turns(broker: InProcessBroker, store: CountingStore) -> None:
+def test_query_without_matches_takes_iterations(
+    broker: InProcessBroker, store: CountingStore
+) -> None:
     fill(broker)
     client = broker.client()
     before = store.rows_read
@@ -239,7 +241,7 @@ def test_query_without_matches_takes_turns(broker: InProcessBroker, store: Count
         for command in ("MSG.QUERY", "MAILBOX.LIST") * 5
     ]
     assert store.rows_read - before <= 2 * SCAN_ROWS
-    assert max(rows_per_turn(broker, store)) <= 2 * SCAN_ROWS
+    assert max(rows_per_iteration(broker, store)) <= 2 * SCAN_ROWS
     assert all(len(client.replies(reply)) == 1 for reply in replies)
 
 
@@ -257,7 +259,7 @@ def test_waiting_requests_of_one_connection_are_limited(broker: InProcessBroker)
     assert greedy.command("MSG.FETCH.a", wait) == {}
 
 
-def test_scans_end_their_turn_after_a_short_time() -> None:
+def test_scans_end_their_slice_after_a_short_time() -> None:
     """Ten messages with long headers are few rows, but their replies delayed the other clients for 0.4 seconds."""
     broker = InProcessBroker(clock=BusyClock())
     client = broker.client()

@@ -106,9 +106,9 @@ class CommandedFleet(FaultyFleet):
     def leaders_now(self) -> list[str]:
         return [name for name, node in self.up.items() if node.raft.is_leader]
 
-    def serve(self, turns: int) -> None:
-        for turn in range(turns):
-            if turn % 5 == 0:
+    def serve(self, iterations: int) -> None:
+        for iteration in range(iterations):
+            if iteration % 5 == 0:
                 self.time_out(self.rng.choice(sorted(self.up)))
             self.propose()
             for name in sorted(self.up):

@@ -22,7 +22,7 @@ from tests.meta.faults import FILE_FAULTS, Files, copy_of, corrupt_file, put_bac
 from tests.meta.fleet import Fleet, SafetyError
 
 OUTAGES = 3  # in one schedule
-TURNS_MAX = 600
+ITERATIONS_MAX = 600
 
 
 class FaultyFleet(Fleet):
@@ -142,10 +142,10 @@ class FaultyFleet(Fleet):
 
     # --- A network with few losses ------------------------------------------------------------------------------------
 
-    def serve(self, turns: int) -> None:
+    def serve(self, iterations: int) -> None:
         """Elect and propose for some turns."""
-        for turn in range(turns):
-            if turn % 5 == 0:
+        for iteration in range(iterations):
+            if iteration % 5 == 0:
                 self.time_out(self.rng.choice(list(self.up)))
             self.propose()
             for node in self.up.values():
@@ -165,7 +165,7 @@ class FaultyFleet(Fleet):
     def commit(self) -> None:
         """The running nodes must commit a new command."""
         first = self.proposed + 1
-        for _ in range(TURNS_MAX // 5):
+        for _ in range(ITERATIONS_MAX // 5):
             self.serve(5)
             if any(
                 b"c%d" % number in self.acknowledged for number in range(first, self.proposed + 1)

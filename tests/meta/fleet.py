@@ -299,8 +299,8 @@ class Fleet:
         """Start all nodes and lose no more messages. Then all nodes must get all entries."""
         self.start_all()
         last = b"the last"
-        for turn in range(4000):
-            if turn % 200 == 0:
+        for iteration in range(4000):
+            if iteration % 200 == 0:
                 self.time_out(self.rng.choice(self.names))
             for node in self.up.values():
                 node.raft._SyncObj__newAppendEntriesTime = 0
@@ -310,7 +310,7 @@ class Fleet:
                 self.tick(self.up[receiver])
             self.network = []
             leaders = [node for node in self.up.values() if node.raft.is_leader]
-            if last not in self.acknowledged and leaders and turn % 20 == 0:
+            if last not in self.acknowledged and leaders and iteration % 20 == 0:
                 leaders[0].raft.propose(last, lambda result, reason: self._done(last, reason))
             if all(last in node.history.entries.values() for node in self.up.values()):
                 break

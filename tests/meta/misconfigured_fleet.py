@@ -2,7 +2,7 @@
 
 Spare machines start with the same lists, and removed nodes keep running. Besides the checks of
 every fleet (one leader in each term, one history), the correctly configured majority must commit
-within TURNS_MAX turns, and a planned change must end with the new list on all its nodes.
+within ITERATIONS_MAX iterations, and a planned change must end with the new list on all its nodes.
 """
 
 from __future__ import annotations
@@ -137,11 +137,11 @@ class MisconfiguredFleet(FaultyFleet):
         """A minority gets wrong lists, several in a row, and perhaps empty disks."""
         self.faults["mistakes"] += 1
         victims = self.rng.sample(sorted(self.members), len(self.members) // 2)
-        for turn, name in enumerate(victims * 2):
+        for restart, name in enumerate(victims * 2):
             flag = self.random_list(name)
             # Empty disks that list none of the healthy nodes found a cluster with another id,
             # which these nodes lack. So a disk is lost only with the last list, and a healthy node.
-            may_be_empty = turn >= len(victims) and bool(flag & (self.members - set(victims)))
+            may_be_empty = restart >= len(victims) and bool(flag & (self.members - set(victims)))
             self.restart(name, flag, is_empty=may_be_empty and self.rng.random() < 0.4)
             self.start_spares(flag)
             self.disturb_network(name)

@@ -98,10 +98,10 @@ class Planned:
         request.jobs.extend(self.reports)
         return self.planner.balancer.on_request(request, self.now_s)
 
-    def turn(self) -> bool:
+    def plan_round(self) -> bool:
         """One second. Returns whether the view has changed."""
         rev, self.now_s = self.rev, self.now_s + 1
-        for command in self.planner.turn(self.view, self.rev, self.now_s):
+        for command in self.planner.plan_round(self.view, self.rev, self.now_s):
             kind = str(command.WhichOneof("op"))
             self.apply(kind, getattr(command, kind))
         for reply in map(self.ask, filter(self.view.is_serving, self.view.brokers)):
@@ -142,7 +142,7 @@ class Planned:
         """Run until nothing changes, and return what was done. With `rng`, the meta service often gets another leader."""
         self.done, quiet = Counter(), 0
         for _ in range(5000):
-            quiet = 0 if self.turn() else quiet + 1
+            quiet = 0 if self.plan_round() else quiet + 1
             if quiet == 2:
                 self.now_s += QUIET_S_MAX
             elif quiet == 5:

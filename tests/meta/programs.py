@@ -65,14 +65,14 @@ def say(text: str) -> None:
 class HastyRaft(RaftNode):
     """Replies first, and syncs a few turns later."""
 
-    turns = 0
+    iterations = 0
 
     def _flush_and_reply(self) -> None:
         replies, self._replies = self._replies, []
         for node, message in replies:
             self._link.send(node.id, message)
-        self.turns += 1
-        if self.turns % 8 == 0:
+        self.iterations += 1
+        if self.iterations % 8 == 0:
             self.journal.flush()
 
 

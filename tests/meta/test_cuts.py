@@ -75,11 +75,11 @@ def test_report_ends_with_its_session() -> None:
     assert changes(view, a="b", b="a") == ({}, [])
 
 
-def turn(
+def plan_round(
     planner: Planner, view: View, now_s: float, kept: tuple[int, ...] = ()
 ) -> tuple[dict[int, str], dict[int, str]]:
     """The hand-overs that the brokers are asked for, and the changes without their help."""
-    commands = planner.turn(view, 1, now_s)
+    commands = planner.plan_round(view, 1, now_s)
     requests = [meta.HandOverRequest(node=name, incarnation=1, kept=kept) for name in "abc"]
     planned = {
         each.slot: each.to
@@ -93,16 +93,18 @@ def turn(
 
 def test_shard_with_memory_mailboxes_moves_only_if_the_cut_lasts() -> None:
     planner, view = Planner(Balancer()), three_brokers()
-    turn(planner, view, 0.0, kept=(1,))
+    plan_round(planner, view, 0.0, kept=(1,))
     report(planner.balancer.cuts, a="b", b="a")
-    assert turn(planner, view, 1.0, kept=(1,)) == ({0: "c"}, {})
-    assert turn(planner, view, 1.0 + PATIENCE_S, kept=(1,)) == ({0: "c"}, {1: "c"})
+    assert plan_round(planner, view, 1.0, kept=(1,)) == ({0: "c"}, {})
+    assert plan_round(planner, view, 1.0 + PATIENCE_S, kept=(1,)) == ({0: "c"}, {1: "c"})
 
 
 def test_shards_return_some_time_after_the_cut() -> None:
     planner, view = Planner(Balancer()), three_brokers("ccc")
     report(planner.balancer.cuts, a="b", b="a")
-    assert all(turn(planner, view, now_s) == ({}, {}) for now_s in range(60))
+    assert all(plan_round(planner, view, now_s) == ({}, {}) for now_s in range(60))
     report(planner.balancer.cuts)
-    assert all(turn(planner, view, 60 + passed_s) == ({}, {}) for passed_s in range(round(QUIET_S)))
-    assert turn(planner, view, 60 + QUIET_S) == ({0: "a", 1: "b"}, {})
+    assert all(
+        plan_round(planner, view, 60 + passed_s) == ({}, {}) for passed_s in range(round(QUIET_S))
+    )
+    assert plan_round(planner, view, 60 + QUIET_S) == ({0: "a", 1: "b"}, {})

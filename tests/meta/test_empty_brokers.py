@@ -65,7 +65,7 @@ def planner_after(view, *heartbeats):
 
 def receivers(view, *heartbeats):
     """The brokers to which moves begin."""
-    commands = planner_after(view, *heartbeats).turn(view, 1, 0.0)
+    commands = planner_after(view, *heartbeats).plan_round(view, 1, 0.0)
     return {name for command in commands for name in command.start_move.add}
 
 
@@ -107,7 +107,7 @@ def test_unreachable_follower_does_not_block_its_replacement():
 def test_copy_is_cancelled_only_if_links_stay_down(reports, is_cancelled):
     view = cluster_with("x")
     view.slots[0].adding.append("x")
-    commands = planner_after(view, *reports).turn(view, 1, 0.0)
+    commands = planner_after(view, *reports).plan_round(view, 1, 0.0)
     assert any(command.HasField("cancel_move") for command in commands) is is_cancelled
 
 

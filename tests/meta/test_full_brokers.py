@@ -30,7 +30,7 @@ def grown_without_splits(before: int, after: int, full: list[str]) -> Planned:
     cluster.full, cluster.can_reshape = set(full), False
     cluster.start(*names(after, before))
     for _ in range(round(SPLIT_WAIT_S) + 5):
-        cluster.turn()
+        cluster.plan_round()
     return cluster
 
 
@@ -71,7 +71,7 @@ def test_late_split_takes_no_memory_mailbox_from_its_leader() -> None:
 def test_no_shard_moves_to_a_full_broker() -> None:
     cluster = Planned(4)
     cluster.full = {"b0"}
-    cluster.turn()
+    cluster.plan_round()
     held = cluster.held["b0"]
     cluster.drain("b3")
     cluster.settle()

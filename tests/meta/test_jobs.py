@@ -13,7 +13,7 @@ from tests.meta.planned import Planned
 def wait(cluster: Planned, seconds: int = JOB_STALLED_S + 20) -> set[tuple[str, str]]:
     """The kinds and reasons of the jobs after this time."""
     for _ in range(seconds):
-        cluster.turn()
+        cluster.plan_round()
     return {(job.kind, job.reason) for job in cluster.planner.balancer.jobs.current}
 
 
@@ -72,7 +72,7 @@ def test_split_names_the_replica_that_it_needs() -> None:
 def test_drain_names_what_it_waits_for() -> None:
     cluster = Planned(4)
     cluster.full = {"b0"}
-    cluster.turn()
+    cluster.plan_round()
     cluster.drain("b3")
     assert (MOVE, "the disk of b0 is full") in wait(cluster)
     cluster.apply("configure", meta.Configure(rebalance=False))
@@ -95,7 +95,7 @@ def test_copy_that_begins_again_makes_no_progress() -> None:
         for second in range(JOB_STALLED_S + 5):
             for job in cluster.reports:
                 job.done_bytes = second % period
-            cluster.turn()
+            cluster.plan_round()
         assert ("the copy of" in cluster.ask("b0").stalled) is is_stalled
 
 

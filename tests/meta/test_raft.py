@@ -402,7 +402,7 @@ def test_a_pre_vote_request_with_an_old_term_gets_the_new_one(bench: NodeWithScr
     assert [each["term"] for each in bench.sent_messages("next_node_idx")] == [7]
 
 
-def test_one_fsync_precedes_all_replies_of_a_turn(bench: NodeWithScriptedPeers) -> None:
+def test_one_fsync_precedes_all_replies_of_a_iteration(bench: NodeWithScriptedPeers) -> None:
     before = bench.disk.commits
     for number in range(50):
         message = {

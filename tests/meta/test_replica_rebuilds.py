@@ -40,7 +40,7 @@ class Cluster(Planned):
     def configure(self, **values):
         self.apply("configure", meta.Configure(**values))
 
-    def turn(self):
+    def plan_round(self):
         held = self.held
         for name in filter(self.view.is_serving, self.view.brokers):
             heartbeat = meta.HeartbeatRequest(
@@ -56,7 +56,7 @@ class Cluster(Planned):
                     )
                     size.kept_bytes = SLOT_BYTES - self.history_bytes
             self.planner.balancer.rebuilds.on_heartbeat(heartbeat)
-        return super().turn()
+        return super().plan_round()
 
     @property
     def wants_census(self):
@@ -71,7 +71,7 @@ class Cluster(Planned):
 
     def wait(self, seconds=2 * AFTER_S):
         for _ in range(seconds):
-            self.turn()
+            self.plan_round()
 
     def report(self, name="b0"):
         [found] = [each for each in self.planner.balancer.rebuilds.reports if each.node == name]
@@ -166,7 +166,7 @@ def test_pause_and_missing_majority_do_not_count():
     cluster.wait(1)
     for _ in range(2 * AFTER_S):
         cluster.planner.balancer.rebuilds.skip_time(cluster.now_s + 1)
-        cluster.turn()
+        cluster.plan_round()
     assert cluster.report()[1].endswith("(missing for 1 s)")
 
 
@@ -388,7 +388,7 @@ def test_cancelled_drain_gives_the_broker_its_time_again():
     cluster.can_copy = False
     cluster.stop("b0")
     cluster.drain("b0")
-    cluster.turn()
+    cluster.plan_round()
     cluster.apply("drain", meta.Drain(node="b0", cancel=True))
     cluster.wait(AFTER_S // 2)
     assert (cluster.lost, cluster.report()[0]) == ([], "waiting")
@@ -426,7 +426,7 @@ def test_move_ends_although_a_staying_replica_is_lost():
     cluster = Cluster("-----", copies=2)
     cluster.can_copy = False
     cluster.drain("b0")
-    cluster.turn()
+    cluster.plan_round()
     [staying] = {*cluster.moving[0].replicas} - {"b0"}
     cluster.stop(staying)
     cluster.can_copy = True

@@ -420,7 +420,7 @@ def test_placement_chooses_the_leader_after_a_move() -> None:
     assert world.slot().epoch == 2, "the leader changed once"
 
 
-def test_two_removed_replicas_do_not_take_turns_to_lead() -> None:
+def test_two_removed_replicas_do_not_alternate_as_leader() -> None:
     """All other replicas are drained. So the move ends, and one of them leads until it is moved too."""
     world = CommandedView(brokers=5)
     world.run(rules.configure, meta.Configure(rebalance=False))

@@ -115,7 +115,7 @@ class LeaseModel:
         for _, kind, content in due:
             self.on_heartbeat(*content) if kind == "heartbeat" else self.on_reply(*content)  # type: ignore[arg-type]
         for number in range(3):
-            self.turn(number)
+            self.iterate(number)
         broker = self.broker
         if broker.fenced_at_s <= self.now_s and broker.clock.at(self.now_s) < broker.lease_until_s:
             raise LeaseBroken(
@@ -173,7 +173,7 @@ class LeaseModel:
             self.renewals += 1
             self.broker.lease_until_s = max(self.broker.lease_until_s, sent_s + LEASES.lease_s)
 
-    def turn(self, number: int) -> None:
+    def iterate(self, number: int) -> None:
         node = self.metas[number]
         if self.now_s > node.believes_until_s:
             self.metas[number] = MetaModel(node.clock)

@@ -147,10 +147,10 @@ def test_a_split_is_offered_until_the_broker_can_do_it() -> None:
     cluster = Planned(3)
     cluster.can_reshape = False
     cluster.start("b3")
-    cluster.turn()
+    cluster.plan_round()
     first = cluster.ask("b0")
     assert first.reshapes
-    assert ([cluster.turn() for _ in range(5)], cluster.ask("b0").reshapes) == (
+    assert ([cluster.plan_round() for _ in range(5)], cluster.ask("b0").reshapes) == (
         [False] * 5,
         first.reshapes,
     )
@@ -170,8 +170,8 @@ def test_the_choice_of_an_operator_lasts_for_a_while() -> None:
     slot = cluster.view.slots[7]
     cluster.planner.balancer.on_transfer(slot, cluster.now_s)
     cluster.apply("transfer", meta.TransferPrimary(slot=7, epoch=slot.epoch, ver=slot.ver, to="b2"))
-    assert not any(cluster.turn() for _ in range(int(CHOSEN_S) - 1))
-    assert cluster.turn()
+    assert not any(cluster.plan_round() for _ in range(int(CHOSEN_S) - 1))
+    assert cluster.plan_round()
 
 
 def test_without_rebalance_only_an_operator_changes_leaders() -> None:
@@ -187,7 +187,7 @@ def test_a_planner_at_rest_does_not_read_the_view() -> None:
     cluster = Planned(3)
     unreadable = View.__new__(View)
     cluster.ask("b0")
-    assert cluster.planner.turn(unreadable, cluster.rev, cluster.now_s + 3600) == []
+    assert cluster.planner.plan_round(unreadable, cluster.rev, cluster.now_s + 3600) == []
 
 
 def change_at_random(seed: int) -> None:
@@ -214,7 +214,7 @@ def change_at_random(seed: int) -> None:
             )
         if rng.random() < 0.3:  # the next change comes in the middle of this one
             for _ in range(rng.randrange(5)):
-                cluster.turn()
+                cluster.plan_round()
         else:
             cluster.settle(rng)
             assert_at_rest(cluster)

@@ -16,7 +16,7 @@ from tests.mixed.workloads.base import Ledger
 from tests.mixed.workloads.mailboxes import Attempt, Attempts
 from tests.mixed.workloads.register import Operation, check_register
 from tests.mixed.workloads.streams import Delivery, check_deliveries
-from tests.mixed.workloads.workers import Call, check_results, check_turns
+from tests.mixed.workloads.workers import Call, check_key_limits, check_results
 
 
 def ledger(times: dict[int, float]) -> Ledger:
@@ -92,7 +92,7 @@ def test_tasks(results: dict[int, Any], outputs: list[list[int]], expected: set[
     ],
 )
 def test_fair_keys(calls: list[Call], expected: set[Kind]) -> None:
-    assert kinds(check_turns, "fair", calls) == expected
+    assert kinds(check_key_limits, "fair", calls) == expected
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,7 @@ def amqp() -> Iterator[Port]:
 
 
 @pytest.mark.parametrize("arguments", [{}, {"x-max-length": 100}])
-def test_idle_amqp_consumers_take_turns(amqp: Port, arguments: dict[str, Any]) -> None:
+def test_idle_amqp_consumers_alternate(amqp: Port, arguments: dict[str, Any]) -> None:
     sender = amqp()
     sender.call(Queue.Declare(queue="jobs", durable=True, arguments=arguments))
     line: deque[Program] = deque()
@@ -74,7 +74,7 @@ def test_amqp_consumers_of_other_queues_on_the_channel(amqp: Port) -> None:
 
 
 @pytest.mark.parametrize("topic", ["$mq9/box", "$mq9/box/urgent"])
-def test_idle_mqtt_members_take_turns(broker: InProcessBroker, topic: str) -> None:
+def test_idle_mqtt_members_alternate(broker: InProcessBroker, topic: str) -> None:
     sender = broker.client()
     line: deque[SimulatedDevice] = deque()
 
@@ -104,7 +104,7 @@ def test_mqtt_readers_of_another_priority(broker: InProcessBroker, session_expir
     assert all(each.drain() == [b"alarm"] for each in devices)
 
 
-def test_idle_jetstream_pulls_take_turns(broker: InProcessBroker) -> None:
+def test_idle_jetstream_pulls_alternate(broker: InProcessBroker) -> None:
     js = JsClient(broker)
     consuming.make_stream(js)
     consuming.create(js)
@@ -166,7 +166,7 @@ def test_jetstream_pulls_on_standby(
     check_no_growth(lambda _: consuming.pull(js, group="g", **standby), serve_next)
 
 
-def test_idle_v1_members_take_turns(broker: InProcessBroker) -> None:
+def test_idle_v1_members_alternate(broker: InProcessBroker) -> None:
     sender = broker.client()
     new: deque[InProcessClient] = deque()
     served: deque[InProcessClient] = deque()

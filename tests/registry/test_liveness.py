@@ -15,7 +15,7 @@ from broker_node.storage.memory_store import MemoryStore
 from mq9.common.config.features import AGENT_LEASES
 from mq9.common.config.limits import AGENT_INSTANCE_PLACE_S, KEEPALIVE_BATCH_S
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
-from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
+from mq9.testing.work import ITERATION_CALLS_MAX, WorkCounter
 from tests.cluster.discovery_cluster import DiscoveryCluster
 from tests.cluster.in_process_cluster import SLOTS, ClusterBroker, InProcessCluster
 from tests.registry.broker import RegistryBroker, WordModel
@@ -130,7 +130,7 @@ def test_lease_keeps_its_agents_online_without_a_write(scene: BrokersWithUsers) 
 
 
 @pytest.mark.slow
-def test_only_the_first_keepalive_visits_the_agents_in_turns(server: InProcessBroker) -> None:
+def test_only_the_first_keepalive_visits_the_agents_in_slices(server: InProcessBroker) -> None:
     program = Program(server)
     for number in range(600):
         program.client.publish(
@@ -142,7 +142,7 @@ def test_only_the_first_keepalive_visits_the_agents_in_turns(server: InProcessBr
     program.client.received.clear()
     with WorkCounter(server.loop) as work:
         assert program.keep_alive(0) == 600
-    assert work.most <= min(TURN_CALLS_MAX, work.total // 2)
+    assert work.most <= min(ITERATION_CALLS_MAX, work.total // 2)
     with WorkCounter(server.loop) as work:
         assert program.keep_alive(0) == 600
     assert work.total < 500

@@ -55,7 +55,7 @@ def test_a_burst_levels_the_backlogs(fleet: Fleet) -> None:
     assert fleet.status(replies[0])["routing"]["reason"] == "least_backlog"
 
 
-def test_idle_equals_take_turns(fleet: Fleet) -> None:
+def test_idle_equals_alternate(fleet: Fleet) -> None:
     fleet.add("one", "two", "six")
     for _ in range(6):
         fleet.on_task("UPDATE", fleet.take(fleet.submit()["agent"]), state="completed")

@@ -94,12 +94,14 @@ def test_refused_retry_goes_to_no_other_agent(fleet: Fleet) -> None:
 @pytest.mark.parametrize("outage_s", [0, 12])
 def test_failover_at_each_moment_stores_one_task(fleet: Fleet, outage_s: int) -> None:
     cluster: InProcessCluster = fleet.scene.host.cluster  # type: ignore[attr-defined]  # this scene is a cluster
-    for turns in count():
-        names = [f"{each}{turns}" for each in ("one", "two", "better")]
+    for iterations in count():
+        names = [f"{each}{iterations}" for each in ("one", "two", "better")]
         fleet.agents.clear()
         fleet.add(*names[:2])
-        subject = fleet.client.publish("AGENT.SEND", b"work", header_of(task="new", msg_id=turns))
-        for _ in range(turns):
+        subject = fleet.client.publish(
+            "AGENT.SEND", b"work", header_of(task="new", msg_id=iterations)
+        )
+        for _ in range(iterations):
             cluster.loop.turn()
         if fleet.client.replies(subject):
             break
@@ -111,10 +113,10 @@ def test_failover_at_each_moment_stores_one_task(fleet: Fleet, outage_s: int) ->
             cluster.elect(slot, "b" if name == "a" else "a")
         fleet.agents.clear()
         fleet.add(names[2])
-        assert not fleet.submit(msg_id=turns)["error"]
+        assert not fleet.submit(msg_id=iterations)["error"]
         cluster.advance(1)
-        assert sum(fleet.counts(*names)) == 1, turns
-    assert turns > 3
+        assert sum(fleet.counts(*names)) == 1, iterations
+    assert iterations > 3
 
 
 def test_pins_expire(fleet: Fleet) -> None:

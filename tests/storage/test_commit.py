@@ -38,7 +38,7 @@ def test_completion_runs_after_commit(bench: ScriptedCommit) -> None:
     assert bench.completed == [(None, ["a"])]
 
 
-def test_changes_of_one_turn_are_one_transaction(bench: ScriptedCommit) -> None:
+def test_changes_of_one_iteration_are_one_transaction(bench: ScriptedCommit) -> None:
     for number in range(100):
         bench.send(number)
     bench.wait_for(100)

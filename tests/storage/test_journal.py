@@ -112,8 +112,8 @@ def test_scattered_changes_bring_the_checkpoint_forward(open_lmdb: OpenLmdb) -> 
     keys = [b"%08d" % number for number in range(10_000)]
     store.commit_together([batch_of(*((Table.SUBJECT, key, bytes(1200)) for key in keys))])
     before = read_headers(store.directory).checkpoint
-    for turn in range(3):  # each copies all 13 MB
-        store.commit(batch_of(*((Table.SUBJECT, key + b"%d" % turn, b"x") for key in keys[::3])))
+    for repeat in range(3):  # each copies all 13 MB
+        store.commit(batch_of(*((Table.SUBJECT, key + b"%d" % repeat, b"x") for key in keys[::3])))
         store.flush()
     store.close()
     # two belong to `close`

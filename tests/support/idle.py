@@ -227,7 +227,7 @@ class IdleCheck:
             for client in _simulated_clients(brokers) if disconnects else ():
                 _disconnect(client)
             self._repeat(
-                partial(self._turn, brokers, list(loops), iter(_TEST_CLOCK_STEPS_S)),
+                partial(self._step, brokers, list(loops), iter(_TEST_CLOCK_STEPS_S)),
                 disconnects=disconnects,
             )
 
@@ -265,7 +265,7 @@ class IdleCheck:
             assert time.monotonic() < end_s, f"a broker still holds this although {when}: {left}"
 
     @staticmethod
-    def _turn(
+    def _step(
         brokers: list[Broker], loops: list[ManualLoop], steps_s: Iterator[float], disconnects: bool
     ) -> Held:
         step_s = next(steps_s, None)

@@ -76,7 +76,7 @@ def check_view(view: meta.Delta, settings: Settings) -> None:
     raise error("UNAVAILABLE", reason=reason)
 
 
-async def check_turn(client: MetaClient, settings: Settings) -> None:
+async def check_current_view(client: MetaClient, settings: Settings) -> None:
     """Read the present view, and call `check_view` with it."""
     check_view(await current_view(client), settings)
 

@@ -26,7 +26,7 @@ from broker_node.pubsub.sublist import Match, Sublist, Subscription
 from mq9.common.config.bounds import internal_bound
 from mq9.v1 import peer_pb2 as wire
 
-REMOVED_PER_TURN: Final = internal_bound("cluster.interest.removed_per_turn", 1000)  # takes 2 ms
+REMOVED_PER_SLICE: Final = internal_bound("cluster.interest.removed_per_slice", 1000)  # takes 2 ms
 CONGESTED_RETRY_S: Final = 0.02
 
 Key = tuple[bytes, bytes]  # the subject, and the queue group (empty for plain subscriptions)
@@ -217,9 +217,9 @@ class InterestExchange:
         peer.remote_interest = {}
 
     def _remove_ended(self) -> None:
-        for sub in self._ended[-REMOVED_PER_TURN:]:
+        for sub in self._ended[-REMOVED_PER_SLICE:]:
             self._remote.remove(sub)
-        del self._ended[-REMOVED_PER_TURN:]
+        del self._ended[-REMOVED_PER_SLICE:]
         if self._ended:
             self._hooks.call_soon(self._remove_ended)
 

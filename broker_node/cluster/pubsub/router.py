@@ -61,7 +61,7 @@ class ClusterRouter(CoreRouter):
         fanout = self.fanout
         # A message for many subscribers is delivered in turns, and later ones must not overtake it.
         if fanout is not None and (found.size > AT_ONCE_MAX or fanout.waiting):
-            count = self._deliver_in_turns(
+            count = self._deliver_in_slices(
                 fanout, found, Publish(subject, reply, header, payload), exclude
             )
             if remote.queues:
@@ -114,8 +114,8 @@ class ClusterRouter(CoreRouter):
                 found.plain if message.plain else (),
                 tuple(each for each in found.queues if each[0].queue in names),
             )
-            self._deliver_in_turns(
-                fanout, found, Publish(subject, reply, header, payload), None, in_turn=False
+            self._deliver_in_slices(
+                fanout, found, Publish(subject, reply, header, payload), None, begins_now=False
             )
             return
         if message.plain:

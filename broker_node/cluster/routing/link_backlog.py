@@ -3,7 +3,7 @@
 Brokers apply no backpressure to requests that only wait, although starting one is work. After a
 failover, tens of thousands arrive together. In one iteration of the loop, they would keep this
 broker from answering pings and renewing its lease. So rows are processed at once only until they
-have used TURN_S. The others wait for later iterations.
+have used SLICE_S. The others wait for later iterations.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import INTAKE_ITERATION_S
 
 # The time for rows in one iteration of the event loop: as much as the clients of this broker get.
-TURN_S: Final = INTAKE_ITERATION_S
+SLICE_S: Final = INTAKE_ITERATION_S
 # Between two readings of the clock. The row of a task takes about 0.1 ms.
 ROWS_AT_ONCE: Final = internal_bound("cluster.link_backlog.rows_at_once", 32)
 # The used time is reset only when it exceeds this. A smaller amount is carried over to the next
@@ -48,13 +48,13 @@ class LinkBacklog:
         self._on_bug = on_bug
         self._parts: dict[PeerLink, deque[_Part]] = {}
         self._used_s = 0.0  # in this iteration
-        self._has_next_turn = False
+        self._is_scheduled = False
 
     def add(self, handle: Handler, link: PeerLink, rows: Sequence[Any]) -> None:
         """Call `handle` for these rows: now, or in parts and later."""
         for start in range(0, len(rows), ROWS_AT_ONCE):
             part = rows[start : start + ROWS_AT_ONCE]
-            if link in self._parts or self._used_s >= TURN_S:
+            if link in self._parts or self._used_s >= SLICE_S:
                 self._parts.setdefault(link, deque()).append(_Part(handle, part))
             else:
                 self._run(handle, link, part)
@@ -67,13 +67,13 @@ class LinkBacklog:
         start_s = self._now_s()
         handle(link, rows)
         self._used_s += self._now_s() - start_s
-        if self._used_s > _CARRIED_OVER_S_MAX and not self._has_next_turn:
-            self._has_next_turn = True
-            self._hooks.call_soon(self._on_next_turn)
+        if self._used_s > _CARRIED_OVER_S_MAX and not self._is_scheduled:
+            self._is_scheduled = True
+            self._hooks.call_soon(self._on_next_iteration)
 
-    def _on_next_turn(self) -> None:
-        self._has_next_turn, self._used_s = False, 0.0
-        while self._parts and self._used_s < TURN_S:
+    def _on_next_iteration(self) -> None:
+        self._is_scheduled, self._used_s = False, 0.0
+        while self._parts and self._used_s < SLICE_S:
             self._run_next()
 
     def _run_next(self) -> None:

@@ -119,9 +119,9 @@ def has_newer_filter(body: TaskListRequest) -> bool:
 def _list(request: Request, mailbox: Mailbox, body: TaskListRequest, search: TaskSearch) -> Scan:
     partition, limit = request.partition, page_limit(body)
     found: list[dict[str, Any]] = []
-    per_turn = CHUNK_ROWS // _ROWS_WITH_REASON if body.why else limit
+    per_step = CHUNK_ROWS // _ROWS_WITH_REASON if body.why else limit
     for _ in range(TASK_LIST_CHUNKS):
-        tasks = list(islice(search.next_tasks(mailbox), min(limit - len(found), per_turn)))
+        tasks = list(islice(search.next_tasks(mailbox), min(limit - len(found), per_step)))
         reasons = (
             WaitExplainer(partition, mailbox, is_receiver=True) if body.why and tasks else None
         )

@@ -36,7 +36,7 @@ from mq9.protocol.requests import decode
 
 DISCOVER: Final = "AGENT.DISCOVER"
 
-_CHECKED_PER_TURN: Final = 10  # A signature takes 0.5 ms.
+_CHECKED_PER_SLICE: Final = 10  # A signature takes 0.5 ms.
 _RULES_MAX: Final = 2  # of a peer: one for names, and one for mailboxes
 # An agent beyond the size limit of a reply keeps these fields.
 _SHORT_FIELDS: Final[tuple[str, ...]] = (
@@ -211,11 +211,11 @@ class _Search:
 
     def _check(self, peer: Peer, offered: list[dict[str, Any]]) -> None:
         """Take the agents that the client may find, in steps."""
-        for fields in offered[:_CHECKED_PER_TURN]:
+        for fields in offered[:_CHECKED_PER_SLICE]:
             if agent := self._remote(peer, fields):
                 self._found.append(agent)
                 self._total += 1
-        if rest := offered[_CHECKED_PER_TURN:]:
+        if rest := offered[_CHECKED_PER_SLICE:]:
             self._hooks.call_soon(partial(self._check, peer, rest))
         else:
             self._unchecked -= 1

@@ -33,7 +33,7 @@ QUEUED_BYTES_MAX: Final = 2 * PEER_CALLS_BYTES_MAX  # With more, a link takes no
 # The frames that a correct peer has begun are among those that it has queued.
 _INCOMPLETE_BYTES_MAX: Final = 2 * (QUEUED_BYTES_MAX + PEER_FRAME_BYTES_MAX)
 _IDS_MAX: Final = 64  # of one frame
-_BULK_TURN: Final = 4  # Bulk gets every fourth turn, so that large calls cannot stop it.
+_BULK_EVERY: Final = 4  # Bulk gets every fourth turn, so that large calls cannot stop it.
 _SIZE: Final = struct.Struct(">I")
 
 
@@ -94,7 +94,7 @@ class FrameWriter:
         self._urgent: deque[_Outgoing] = deque()
         self._bulk: deque[_Outgoing] = deque()
         self._by_data: dict[bytes, _Outgoing] = {}  # the divided frames in `_urgent`
-        self._turns = 0
+        self._picks = 0
 
     def send(self, frame: Call | Answer, *, is_bulk: bool = False) -> None:
         """Write a frame, or queue it."""
@@ -125,9 +125,9 @@ class FrameWriter:
     def flush(self) -> None:
         """Write waiting frames until the window is full."""
         while (self._urgent or self._bulk) and self._window.has_capacity:
-            self._turns += 1
-            is_turn_of_bulk = not self._urgent or self._turns % _BULK_TURN == 0
-            queue = self._bulk if is_turn_of_bulk and self._bulk else self._urgent
+            self._picks += 1
+            is_bulk_due = not self._urgent or self._picks % _BULK_EVERY == 0
+            queue = self._bulk if is_bulk_due and self._bulk else self._urgent
             outgoing = queue.popleft()
             if not self._write_next(outgoing):
                 queue.append(outgoing)

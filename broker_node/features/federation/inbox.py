@@ -68,7 +68,7 @@ from mq9.protocol.headers import is_sealed
 log = logging.getLogger("mq9.peers")
 
 # After so many messages, other clients have their turn.
-_LETTERS_PER_TURN: Final = internal_bound("federation.inbox.letters_per_turn", 128)
+_LETTERS_PER_SLICE: Final = internal_bound("federation.inbox.letters_per_slice", 128)
 _SWEEP_S: Final = 3600.0
 _SWEEP_ROWS: Final = internal_bound("federation.inbox.sweep_rows", 1000)
 _SWEEP_PAUSE_S: Final = 0.05
@@ -356,7 +356,7 @@ class _Arrival:
                 if letter.number > mark.last:
                     yield from self._store_or_refuse(letter)
                     mark.last = letter.number
-                if not count % _LETTERS_PER_TURN:
+                if not count % _LETTERS_PER_SLICE:
                     yield self._pause
         except Mq9Error as failure:
             self._obstacle = describe(failure)

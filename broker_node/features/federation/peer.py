@@ -17,14 +17,14 @@ import msgspec
 from broker_node.core import LoopHooks, holds
 from broker_node.features.federation.link import FIRST_BATCH_SIZES, BatchSizes, FederationLink
 from broker_node.features.federation.wire import Answered, Call
-from mq9.common.base.shares import Shares, TurnQueue
+from mq9.common.base.shares import RoundRobinQueue, Shares
 from mq9.common.config.limits import ACCOUNT_SHARE, PEER_CALL_BYTES, PEER_CALLS_BYTES_MAX
 from mq9.common.config.peer_status import BlockedMailbox, PeerStatus
 from mq9.errors import Mq9Error, error
 
 log = logging.getLogger("mq9.peers")
 
-_BATCHES_PER_TURN: Final = 8  # of the event loop; a large one counts as several
+_BATCHES_PER_SLICE: Final = 8  # of the event loop; a large one counts as several
 _HEARD_S: Final = 3.0  # A link that is silent for longer than another one may be broken.
 
 
@@ -42,7 +42,7 @@ class Backlog(Protocol):
     @property
     def size_bytes(self) -> int: ...
 
-    def on_turn(self, bytes_max: int) -> None:
+    def on_permit(self, bytes_max: int) -> None:
         """Pass the next batch to `Peer.send_batch`."""
 
 
@@ -57,7 +57,7 @@ class _Traffic:
     """The critical backlogs or the others. Neither kind takes the capacity of the other one."""
 
     def __init__(self) -> None:
-        self.turns: TurnQueue[Backlog] = TurnQueue()
+        self.waiting: RoundRobinQueue[Backlog] = RoundRobinQueue()
         self.batches_bytes = 0  # on their way
 
 
@@ -80,10 +80,10 @@ class Peer:
         self._by_address: dict[bytes, set[Backlog]] = {}
         self._critical = _Traffic()
         self._bulk = _Traffic()
-        self._in_turns: set[Backlog] = set()  # A backlog waits for at most one turn.
+        self._waiting: set[Backlog] = set()  # A backlog waits for at most one turn.
         self._calls = Shares(PEER_CALLS_BYTES_MAX)  # bytes of the open calls of clients
         self._hooks = hooks
-        self._turns_given = 0  # in this iteration of the event loop
+        self._permits_given = 0  # in this iteration of the event loop
 
     @property
     def is_connected(self) -> bool:
@@ -198,14 +198,14 @@ class Peer:
     def _traffic(self, is_critical: bool) -> _Traffic:
         return self._critical if is_critical else self._bulk
 
-    def wait_for_turn(self, backlog: Backlog, account: str) -> None:
+    def wait_for_permit(self, backlog: Backlog, account: str) -> None:
         """Queue a backlog for its turn.
 
         It gets the turn when there is a way to the peer, and capacity on that way. Users alternate.
         """
-        if backlog not in self._in_turns:
-            self._in_turns.add(backlog)
-            self._traffic(backlog.is_critical).turns.add(account, backlog)
+        if backlog not in self._waiting:
+            self._waiting.add(backlog)
+            self._traffic(backlog.is_critical).waiting.add(account, backlog)
         self.pump()
 
     def drop_ended(self) -> None:
@@ -214,32 +214,32 @@ class Peer:
         Without a link, no turn removes the backlogs that have expired, or whose partition has
         closed.
         """
-        if len(self._in_turns) > 2 * len(self.backlogs):
-            self._in_turns &= self.backlogs
-            self._critical.turns = TurnQueue()
-            self._bulk.turns = TurnQueue()
-            for backlog in self._in_turns:
-                self._traffic(backlog.is_critical).turns.add("", backlog)
+        if len(self._waiting) > 2 * len(self.backlogs):
+            self._waiting &= self.backlogs
+            self._critical.waiting = RoundRobinQueue()
+            self._bulk.waiting = RoundRobinQueue()
+            for backlog in self._waiting:
+                self._traffic(backlog.is_critical).waiting.add("", backlog)
 
     def pump(self) -> None:
         """Give turns while there is capacity."""
-        self._give_turns(self._critical)
-        self._give_turns(self._bulk)
+        self._give_permits(self._critical)
+        self._give_permits(self._bulk)
 
-    def _give_turns(self, traffic: _Traffic) -> None:
-        while traffic.turns and self.is_connected and self._turns_given < _BATCHES_PER_TURN:
+    def _give_permits(self, traffic: _Traffic) -> None:
+        while traffic.waiting and self.is_connected and self._permits_given < _BATCHES_PER_SLICE:
             sizes = self.batch_sizes
             if traffic.batches_bytes >= sizes.all_bytes:
                 return
-            if not self._turns_given:
+            if not self._permits_given:
                 self._hooks.call_soon(self._on_next_iteration)
-            self._turns_given += 1
-            backlog = traffic.turns.take()
-            self._in_turns.discard(backlog)
-            backlog.on_turn(sizes.one_bytes)
+            self._permits_given += 1
+            backlog = traffic.waiting.take()
+            self._waiting.discard(backlog)
+            backlog.on_permit(sizes.one_bytes)
 
     def _on_next_iteration(self) -> None:
-        self._turns_given = 0
+        self._permits_given = 0
         self.pump()
 
     def send_batch(self, call: Call, done: Answered, *, is_critical: bool) -> None:
@@ -254,5 +254,5 @@ class Peer:
             self.pump()
 
         traffic.batches_bytes += size
-        self._turns_given += len(call.body) // PEER_CALL_BYTES
+        self._permits_given += len(call.body) // PEER_CALL_BYTES
         self.call(call, on_receipt, is_bulk=not is_critical)

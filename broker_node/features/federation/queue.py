@@ -118,7 +118,7 @@ class _Purge:
 class Queue:
     """The messages for one mailbox of a peer.
 
-    Its cycle is `wake`, `_continue`, `on_turn`, `_on_answer`, `_remove`, and `wake` again. In
+    Its cycle is `wake`, `_continue`, `on_permit`, `_on_answer`, `_remove`, and `wake` again. In
     between, it waits for a timer, its turn, a receipt, a commit, its sibling or a grant. It closes
     when it has neither stored nor staged messages.
 
@@ -267,7 +267,7 @@ class Queue:
         rows = self._read(1 if self._peer.is_connected else _ROWS_WITHOUT_LINK)
         if rows:
             self._continue_at_expiry(rows)
-            self._peer.wait_for_turn(self, self._account)
+            self._peer.wait_for_permit(self, self._account)
 
     def _continue_at_expiry(self, rows: list[Row]) -> None:
         ends_ms = min(self._ends_ms(each.message) for each in rows)
@@ -418,7 +418,7 @@ class Queue:
 
     # --- Sending ----------------------------------------------------------------------------------
 
-    def on_turn(self, bytes_max: int) -> None:
+    def on_permit(self, bytes_max: int) -> None:
         """Send the oldest messages that belong to one stream."""
         if self._is_closed or self._is_busy:
             return

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 # In one turn of the event loop, only so many calls begin. Each examines all groups of its mailbox
 # again, and thousands may not be needed any more.
-_BEGUN_PER_TURN: Final = 4
+_BEGUN_PER_SLICE: Final = 4
 
 
 class WebhookCall(NamedTuple):
@@ -71,12 +71,12 @@ class WebhookCalls:
 
     def _begin_next(self) -> None:
         """Begin waiting calls while there is capacity. Each moves its account to the end."""
-        while self._running.used < WEBHOOK_CALLS_MAX and self._begun < _BEGUN_PER_TURN:
+        while self._running.used < WEBHOOK_CALLS_MAX and self._begun < _BEGUN_PER_SLICE:
             account = self._next_account()
             if account is None:
                 return
             if not self._begun:
-                self._hooks.call_soon(self._on_next_turn)
+                self._hooks.call_soon(self._on_next_iteration)
             self._begun += 1
             waiting = self._waiting.pop(account)
             make = waiting.popleft()
@@ -94,7 +94,7 @@ class WebhookCalls:
                 return account
         return None
 
-    def _on_next_turn(self) -> None:
+    def _on_next_iteration(self) -> None:
         self._begun = 0
         self._begin_next()
 

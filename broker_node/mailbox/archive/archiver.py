@@ -55,7 +55,7 @@ from broker_node.storage.records import (
 from mq9.common.base.clock import Clock
 from mq9.common.config.limits import (
     ARCHIVE_BLOCK_BYTES,
-    ARCHIVE_BLOCKS_PER_TURN,
+    ARCHIVE_BLOCKS_PER_SLICE,
     ARCHIVE_ROUND_S,
     ARCHIVES_PER_TICK,
     SCAN_ROW_BYTES,
@@ -150,7 +150,7 @@ class Archiver:
             mailbox_id = self.walk.next()
             if mailbox_id is None:
                 return
-            self._blocks_left = ARCHIVE_BLOCKS_PER_TURN
+            self._blocks_left = ARCHIVE_BLOCKS_PER_SLICE
             rows += self._examine(mailbox_id)
 
     # --- Searching --------------------------------------------------------------------------------

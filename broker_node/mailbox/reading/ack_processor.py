@@ -35,7 +35,7 @@ from broker_node.mailbox.reading.delivery import DELAYED, LEASED, Delivery, Stor
 from broker_node.mailbox.reading.fetcher import Fetcher
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
-from broker_node.mailbox.reading.leases import FAILURES_PER_TURN
+from broker_node.mailbox.reading.leases import FAILURES_PER_SLICE
 from broker_node.mailbox.reading.taker import MAX_DELIVER
 from broker_node.mailbox.reading.waiting import withhold
 from broker_node.mailbox.writing.replaced import end_replaced, is_replaced
@@ -422,7 +422,7 @@ class AckProcessor:
             self.fetcher.leases.store_dead(mailbox, group, delivery, reason, failure)
         else:
             self._store_return(mailbox, group, delivery, ack, 0.0)
-        if has_dead_letter_mailbox and letters_before >= FAILURES_PER_TURN:
+        if has_dead_letter_mailbox and letters_before >= FAILURES_PER_SLICE:
             withhold(group, delivery)
             self.fetcher.events.on_waiting_letter(mailbox, group, delivery)
         else:

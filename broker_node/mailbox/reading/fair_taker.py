@@ -3,7 +3,7 @@
     question                        answer
     how many messages?              `rate_limit`: pace.py
     of which tier?                  the most urgent, or one that `overtake_limit` messages passed
-    which message of the tier?      that of the key whose turn it is: key_turns.py
+    which message of the tier?      that of the key whose turn it is: key_rotation.py
     may the group get it now?       `key_limit`: key_places.py
 
 Other mailboxes never come here, and taker.py reads a tier in which no message with a key waits.
@@ -23,7 +23,7 @@ from broker_node.mailbox.reading.fetch_batch import FetchBatch
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import ALL_TIERS, GroupStore
 from broker_node.mailbox.reading.key_places import KeyPlaces
-from broker_node.mailbox.reading.key_turns import KeyTurns, reach_in_order
+from broker_node.mailbox.reading.key_rotation import KeyRotation, reach_in_order
 from broker_node.mailbox.reading.leases import Leases
 from broker_node.mailbox.reading.pace import UNSTORED_S, Pace
 from broker_node.storage.layout import TIERS
@@ -47,10 +47,12 @@ class TakerSteps(NamedTuple):
 class Fairness:
     """The state that one group keeps in memory for fair keys and limits."""
 
-    __slots__ = ("_wake", "ended", "overtaken", "places", "turns")
+    __slots__ = ("_wake", "ended", "overtaken", "places", "rotations")
 
     def __init__(self, wake: Callable[[], None]) -> None:
-        self.turns: dict[int, KeyTurns] = {}  # By tier, while messages with a key wait there.
+        self.rotations: dict[
+            int, KeyRotation
+        ] = {}  # By tier, while messages with a key wait there.
         self.places: KeyPlaces | None = None
         # For each tier, how many more urgent messages have passed it since it was served or empty.
         self.overtaken = [0] * TIERS
@@ -68,8 +70,8 @@ class Fairness:
         if self.places is not None:
             self.places.close()
         self.places = places
-        for turns in self.turns.values():
-            turns.unblock_all()
+        for rotations in self.rotations.values():
+            rotations.unblock_all()
 
     def on_ended(self, msg_ids: list[int]) -> None:
         """Free the places of messages that are acknowledged or gone."""
@@ -78,8 +80,8 @@ class Fairness:
             self.places.release(msg_ids)
 
     def _on_free(self, digest: bytes) -> None:
-        for turns in self.turns.values():
-            turns.unblock(digest)
+        for rotations in self.rotations.values():
+            rotations.unblock(digest)
         self._wake()
 
 
@@ -114,7 +116,7 @@ class FairTaker:
                 self._mailboxes.report_corruption(mailbox, failure)
         else:
             is_unfiltered = not batch.params.tags and batch.params.tiers == ALL_TIERS
-            has_read_all = is_unfiltered and not batch.is_full and not fair.turns
+            has_read_all = is_unfiltered and not batch.is_full and not fair.rotations
             if has_read_all and max(unacked_before, group.unacked_count) < UNACKED_PER_GROUP_MAX:
                 group.on_read(mailbox.visible_id)
         self._mailboxes.counters.key_limit_waits += batch.is_key_limited
@@ -190,26 +192,28 @@ class FairTaker:
         # Returned messages take turns too, and they are between the floor and the position.
         after_id = cursor.floor if cursor.ready else cursor.last_delivered_id
         has_keys = has_keys_after(mailbox, tier, after_id)
-        has_turns = has_keys or tier in fair.turns or cursor.ahead_id > cursor.last_delivered_id
-        if batch.params.tags or not has_turns:
+        needs_rotation = (
+            has_keys or tier in fair.rotations or cursor.ahead_id > cursor.last_delivered_id
+        )
+        if batch.params.tags or not needs_rotation:
             self._steps.take_tier(mailbox, group, tier, batch)
             return
         if batch.params.lease_ms and _can_reach_ahead(group, tier):
-            turns = fair.turns.get(tier)
-            if turns is None:
-                turns = fair.turns[tier] = KeyTurns(mailbox, group, tier)
-            self._take_in_turns(mailbox, group, turns, tier, batch)
-            if turns.is_empty:
-                del fair.turns[tier]
+            rotations = fair.rotations.get(tier)
+            if rotations is None:
+                rotations = fair.rotations[tier] = KeyRotation(mailbox, group, tier)
+            self._take_round_robin(mailbox, group, rotations, tier, batch)
+            if rotations.is_empty:
+                del fair.rotations[tier]
             elif _can_reach_ahead(group, tier):
                 return
         if not batch.is_full:
             self._take_oldest(mailbox, group, fair, tier, batch)
 
-    def _take_in_turns(
-        self, mailbox: Mailbox, group: Group, turns: KeyTurns, tier: int, batch: FetchBatch
+    def _take_round_robin(
+        self, mailbox: Mailbox, group: Group, rotations: KeyRotation, tier: int, batch: FetchBatch
     ) -> None:
-        for delivery in turns.deliveries(batch):
+        for delivery in rotations.deliveries(batch):
             try:
                 self._steps.offer(mailbox, group, delivery, batch)
             except (StorageError, NotLoaded):
@@ -227,14 +231,14 @@ class FairTaker:
         This serves the push dispatcher, and groups at a limit of their memory.
         """
         cursor = group.tiers[tier]
-        if tier in fair.turns:
-            fair.turns[tier].give_back_returned()
+        if tier in fair.rotations:
+            fair.rotations[tier].give_back_returned()
         while True:
             self._steps.take_reached(mailbox, group, tier, batch)
             if batch.is_full:
                 return
             if cursor.last_delivered_id >= mailbox.visible_id:
-                fair.turns.pop(tier, None)
+                fair.rotations.pop(tier, None)
             count = min(batch.capacity, UNACKED_PER_GROUP_MAX - group.unacked_count)
             rows = reach_in_order(mailbox, group, tier, max(count, 0))
             if not rows:

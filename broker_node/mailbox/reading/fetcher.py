@@ -44,7 +44,7 @@ from broker_node.mailbox.reading.parking import (
     count_sharing,
     kind_of,
     parking_for,
-    polls_in_turn,
+    polls_in_order,
     polls_of_worker,
 )
 from broker_node.mailbox.reading.postponed_windows import PostponedWindows
@@ -266,7 +266,7 @@ class Fetcher:
         self._reply_or_wait(poll, [])  # A window keeps waiting, with or without messages.
         if not batch.messages:
             return
-        _end_turn(poll)
+        _move_to_back(poll)
         if poll.window.credit is not None:
             poll.window.credit.use(batch.messages)
         deliver = batch.when_durable(mailbox, partial(self._deliver, group, poll, batch.lease))
@@ -326,7 +326,7 @@ class Fetcher:
         tried_in_vain: set[str] = set()
         # The groups that need no further visit, and the kinds of requests with tags.
         skipped: set[Hashable] = set()
-        for poll in polls_in_turn(
+        for poll in polls_in_order(
             mailbox, lambda each: each.params.group in skipped or kind_of(each) in skipped
         ):
             name = poll.params.group
@@ -381,7 +381,7 @@ class Fetcher:
         group.on_read(msg_id)
         self.leases.begin(mailbox, group, lease, params.lease_ms)
         if len(mailbox.waiters.long_polls) > 1:
-            _end_turn(poll)
+            _move_to_back(poll)
         if window.credit is not None:
             window.credit.use(messages)
         self._deliver(
@@ -678,11 +678,11 @@ class Fetcher:
         parking = waiters.parking
         if parking and parking.has_unread:
             parking.read_new(self.reader)
-        self._retry_in_turn(mailbox, groups)
+        self._retry_in_order(mailbox, groups)
         if parking and (parking.has_unread or parking.has_unparked):
             self.wake(mailbox)
 
-    def _retry_in_turn(self, mailbox: Mailbox, groups: set[str] | None) -> None:
+    def _retry_in_order(self, mailbox: Mailbox, groups: set[str] | None) -> None:
         """Retry each request, unless an earlier one has shown that it would find nothing."""
         drained: set[Hashable] = set()  # Kinds, and pairs of a group and tags.
         reserving: dict[Group, None] = {}
@@ -690,7 +690,7 @@ class Fetcher:
         def is_drained(poll: LongPoll) -> bool:
             return (poll.params.group, poll.params.tags) in drained or kind_of(poll) in drained
 
-        for poll in polls_in_turn(mailbox, is_drained, groups):
+        for poll in polls_in_order(mailbox, is_drained, groups):
             if self._retry(poll):
                 continue
             params = poll.params
@@ -781,13 +781,13 @@ def _has_reserved(group: Group, poll: LongPoll) -> bool:
     )
 
 
-def _end_turn(poll: LongPoll) -> None:
+def _move_to_back(poll: LongPoll) -> None:
     """Move a window that has received messages behind the other waiting requests."""
     if poll.is_waiting:
         waiters = poll.mailbox.waiters
         waiters.long_polls[poll] = waiters.long_polls.pop(poll)
         if waiters.parking is not None:
-            waiters.parking.end_turn(poll)
+            waiters.parking.move_to_back(poll)
 
 
 def _park_if_full(poll: LongPoll, group: Group) -> None:

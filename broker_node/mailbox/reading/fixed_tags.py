@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 CHECK_AFTER_S: Final = 0.25  # New messages wait this long, so that one commit dismisses many.
 _CHUNK: Final = internal_bound("mailbox.fixed_tags.chunk", 128)  # The rows of one read.
 # After this much work for one mailbox, its changes are committed, and the next one has its turn.
-_TURN_ROWS: Final = internal_bound("mailbox.fixed_tags.turn_rows", 4000)
+_SLICE_ROWS: Final = internal_bound("mailbox.fixed_tags.slice_rows", 4000)
 _REQUEST_ROWS: Final = 4000  # A request checks up to this many rows itself, in about 10 ms.
 _TESTS_PER_ROW: Final = 10  # Testing a message for this many groups takes as long as reading it.
 _SCAN_OWNER: Final = -(1 << 32)  # No connection and no reclaimer has this id.
@@ -167,15 +167,15 @@ class FixedTags:
         while due:
             unfinished: dict[Mailbox, None] = {}
             for mailbox in due:
-                if (yield from self._take_turn(mailbox)):
+                if (yield from self._check_slice(mailbox)):
                     unfinished[mailbox] = None
             due = list(unfinished | self._planned) if unfinished else []
         self._on_ended(None)
 
-    def _take_turn(self, mailbox: Mailbox) -> Generator[int | NotLoaded, None, bool]:
+    def _check_slice(self, mailbox: Mailbox) -> Generator[int | NotLoaded, None, bool]:
         """Check some messages of a mailbox, and commit. Return whether more may follow."""
         work, rows = 0, 1
-        while rows and work < _TURN_ROWS:
+        while rows and work < _SLICE_ROWS:
             try:
                 rows = self._step(mailbox)
             except NotLoaded as missing:

@@ -66,7 +66,7 @@ Example: one tier with the messages 1 to 5. L: leased, A: acknowledged, R: ready
 
 Messages ahead
 ==============
-With fair keys (key_turns.py), for continued tasks (continued.py) and for requests with tags
+With fair keys (key_rotation.py), for continued tasks (continued.py) and for requests with tags
 (filters.py), a group also reaches messages after its position (`track_ahead`). Such a delivery has
 the same states, but is not in `TierCursor.order` until the position passes it (`catch_up`). Its
 acknowledgement is an unread range.

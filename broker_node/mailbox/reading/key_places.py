@@ -4,9 +4,9 @@ A message keeps its place until it is acknowledged or gone, even while it waits 
 later message of the key never starts before an earlier one is tried again, and the worker of an
 expired lease can still continue.
 
-Most messages without a place stay on disk (key_turns.py). One that the group has already reached is
-*parked*: it is DELAYED until it gets the next free place. The DELIVERY rows are the durable form of
-the places. A suspended task can hold its place without a message (held_places.py).
+Most messages without a place stay on disk (key_rotation.py). One that the group has already reached
+is *parked*: it is DELAYED until it gets the next free place. The DELIVERY rows are the durable form
+of the places. A suspended task can hold its place without a message (held_places.py).
 """
 
 from __future__ import annotations

@@ -93,7 +93,7 @@ from broker_node.mailbox.reading.delivery import (
 from broker_node.mailbox.reading.fair_index import has_keys_after
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import FetchParams, GroupStore
-from broker_node.mailbox.reading.key_turns import reach_stored
+from broker_node.mailbox.reading.key_rotation import reach_stored
 from broker_node.mailbox.reading.repeated_fetches import (
     RepeatedFetches,
     is_same_client,
@@ -123,9 +123,9 @@ STORE_AFTER_S: Final = 1.0
 
 # One ACK moves this many dead letters at once, and one timer ends this many attempts. The rest
 # follow in later turns of the event loop.
-FAILURES_PER_TURN: Final = internal_bound("mailbox.leases.failures_per_turn", 25)
+FAILURES_PER_SLICE: Final = internal_bound("mailbox.leases.failures_per_slice", 25)
 # After this many rows, a timer stores no further lease.
-_STORED_PER_TURN: Final = internal_bound("mailbox.leases.stored_per_turn", 250)
+_STORED_PER_SLICE: Final = internal_bound("mailbox.leases.stored_per_slice", 250)
 # Times that are closer than this count as equal: the wall clock and the monotonic clock are read a
 # moment apart, and one of them is rounded.
 _SAME_TIME_S: Final = 0.01
@@ -290,7 +290,7 @@ class Leases:
         now_s = self.mailboxes.clock.monotonic_s()
         # Use the same sum as the timer does, so that rounding cannot make a due lease look early.
         while (
-            rows < _STORED_PER_TURN
+            rows < _STORED_PER_SLICE
             and self._unstored
             and self._unstored[0][0] + STORE_AFTER_S <= now_s
         ):
@@ -480,7 +480,7 @@ class Leases:
         overdue: list[Delivery] = []
         for delivery in lease.held_deliveries():
             ends_ms = end_of_attempt_ms(group, delivery.msg_id)
-            if 0 < ends_ms <= due_ms and len(overdue) < FAILURES_PER_TURN:
+            if 0 < ends_ms <= due_ms and len(overdue) < FAILURES_PER_SLICE:
                 group.stored[delivery.msg_id].ends_ms = min(ends_ms, now_ms)
                 overdue.append(delivery)
             else:

@@ -111,10 +111,10 @@ class Parking:
         if not self.by_worker[worker]:
             del self.by_worker[worker]
 
-    def end_turn(self, poll: LongPoll) -> None:
+    def move_to_back(self, poll: LongPoll) -> None:
         """Give the last turn to a window that has received messages."""
         self._leave_place(poll)
-        self.line.end_turn(poll)
+        self.line.move_to_back(poll)
 
     def park_silent(self, poll: LongPoll) -> None:
         """Park a request of a silent worker. The caller arranges for `unpark`."""
@@ -257,7 +257,7 @@ def awaited_tags(poll: LongPoll, group: Group | None) -> tuple[bytes, ...]:
     return (*tags, selection_tag) if selection_tag else tags
 
 
-def polls_in_turn(
+def polls_in_order(
     mailbox: Mailbox, is_skipped: Callable[[LongPoll], bool], groups: Iterable[str] | None = None
 ) -> Iterator[LongPoll]:
     """Yield the waiting requests that are not parked, in the order of their turns.

@@ -10,7 +10,7 @@ from broker_node.mailbox.reading.fair_index import digest_of, has_keys_after
 from broker_node.mailbox.reading.fair_taker import FairTaker
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.key_places import KeyPlaces
-from broker_node.mailbox.reading.key_turns import KeyTurns
+from broker_node.mailbox.reading.key_rotation import KeyRotation
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import tier_range
 from mq9.common.config.limits import UNACKED_PER_GROUP_MAX
@@ -47,10 +47,10 @@ def _has_unread(mailbox: Mailbox, group: Group, tier: int) -> bool:
     """Whether the group can get a message of this tier that it has not reached yet."""
     cursor, fair = group.tiers[tier], group.fair
     if fair is not None:
-        if tier not in fair.turns and has_keys_after(mailbox, tier, cursor.last_delivered_id):
-            fair.turns[tier] = KeyTurns(mailbox, group, tier)
-        if tier in fair.turns:
-            return fair.turns[tier].may_deliver(fair.places)
+        if tier not in fair.rotations and has_keys_after(mailbox, tier, cursor.last_delivered_id):
+            fair.rotations[tier] = KeyRotation(mailbox, group, tier)
+        if tier in fair.rotations:
+            return fair.rotations[tier].may_deliver(fair.places)
     if group.unacked_count >= UNACKED_PER_GROUP_MAX:
         return False
 

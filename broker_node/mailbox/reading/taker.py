@@ -28,7 +28,7 @@ from broker_node.mailbox.reading.fetch_batch import FetchBatch
 from broker_node.mailbox.reading.filters import FilterPosition
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import ALL_TIERS, FetchParams, GroupStore
-from broker_node.mailbox.reading.key_turns import reach_in_order
+from broker_node.mailbox.reading.key_rotation import reach_in_order
 from broker_node.mailbox.reading.leases import LeaseEvents, Leases
 from broker_node.mailbox.reading.reader import has_tags
 from broker_node.mailbox.reading.snapshots import committed_rows

@@ -65,7 +65,7 @@ from broker_node.storage.layout import (
 from broker_node.storage.purged import read_purged
 from broker_node.storage.records import MailboxState, unpack_state, verified_payload
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.limits import GROUP_LAG_COUNT_MAX, SLOTS, TURN_S
+from mq9.common.config.limits import GROUP_LAG_COUNT_MAX, SLICE_S, SLOTS
 from mq9.errors import StorageError
 from mq9.protocol.task_states import ASKING, ENDED, TaskState
 
@@ -313,7 +313,7 @@ class LagReporter:
             self._next_round_s, self._worked_s = now_s + ROUND_S, 0.0
             self._walk = self._round()
         if self._walk is not None:
-            self._read_rows(now_s + TURN_S)
+            self._read_rows(now_s + SLICE_S)
             end_s = self._clock.monotonic_s()
             self._worked_s += end_s - now_s
             self._next_round_s = max(self._next_round_s, end_s + REST * self._worked_s)
@@ -388,7 +388,7 @@ class LagReporter:
         period = self._clock.monotonic_s() // REREAD_S
         if period != self._period:
             self._period = period
-            watchlist.add_in_turn(REREAD_MAILBOXES)
+            watchlist.add_round_robin(REREAD_MAILBOXES)
         watchlist.begin(self._served)
         if watchlist.selected is None:
             self._letters = LetterCounts(self._store, self._definition)

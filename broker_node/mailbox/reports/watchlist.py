@@ -72,7 +72,7 @@ class Watchlist:
         self._needs_all = True
         self._slots: Collection[int] = ()  # The slots of this round.
         self._rows_of_all = 0  # How many rows the latest round with all mailboxes has read.
-        self._passed = b""  # The key at which `add_in_turn` continues.
+        self._passed = b""  # The key at which `add_round_robin` continues.
 
     def add(self, mailboxes: Iterable[bytes]) -> None:
         """Let the next round read the mailboxes with these STATE keys."""
@@ -92,7 +92,7 @@ class Watchlist:
         self._needs_all = True
         self._next.clear()
 
-    def add_in_turn(self, count: int) -> None:
+    def add_round_robin(self, count: int) -> None:
         """Add the next `count` mailboxes after those of the last call. Raises StorageError."""
         keys: list[bytes] = []
         for start, stop in _ranges(tuple(self._slots)):

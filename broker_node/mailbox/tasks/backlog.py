@@ -15,11 +15,11 @@ from broker_node.storage.records import verified_payload
 from mq9.common.config.bounds import internal_bound
 from mq9.protocol.task_states import TaskState
 
-_ROWS_PER_TURN: Final = internal_bound("mailbox.backlog.rows_per_turn", 256)
+_ROWS_PER_SLICE: Final = internal_bound("mailbox.backlog.rows_per_slice", 256)
 _SUBMITTED: Final = TaskState.SUBMITTED.encode()
 
 
-async def next_turn(mailboxes: Mailboxes) -> None:
+async def next_iteration(mailboxes: Mailboxes) -> None:
     """Let other requests run."""
     await wait(mailboxes.timers.at, mailboxes.clock.monotonic_s() + 0.001)
 
@@ -34,10 +34,10 @@ async def routed_backlog(
     message_ids: dict[bytes, int] = {}
     start, stop = mailbox_range(mailbox.id)
     while True:
-        await next_turn(mailboxes)
+        await next_iteration(mailboxes)
         if not moves.is_here(mailbox):
             return []
-        rows = mailbox.backend.store.scan(Table.TASK_ORDER, start, stop, _ROWS_PER_TURN)
+        rows = mailbox.backend.store.scan(Table.TASK_ORDER, start, stop, _ROWS_PER_SLICE)
         if not rows:
             return sorted(message_ids, key=message_ids.__getitem__)
         for key, row in rows:

@@ -48,7 +48,7 @@ _AHEAD: Final = 1024
 # recent results it keeps, and a smaller mailbox counts as having this size.
 _DISK_LIMIT_BYTES_MIN: Final = 1024 * 1024
 _ROUND_S: Final = 1.0  # The pause between two rounds.
-_MAILBOXES_PER_TURN: Final = 32
+_MAILBOXES_PER_SLICE: Final = 32
 _MAILBOX_ROWS: Final = 10  # Loading a mailbox takes as long as this many rows.
 
 
@@ -271,7 +271,7 @@ class EvictionPolicy:
     def _continue_round(self, backend: StorageBackend) -> Iterator[int]:
         """Visit the next mailboxes with tasks, because a quota needs space."""
         start, stop = shard_range(backend.shard)
-        for _ in range(_MAILBOXES_PER_TURN):
+        for _ in range(_MAILBOXES_PER_SLICE):
             keys = backend.store.keys(Table.TASK_ORDER, max(start, self._position, b"\0"), stop, 1)
             if not keys:
                 self._end_round()

@@ -32,7 +32,7 @@ from broker_node.mailbox.reading.delivery import DELAYED
 from broker_node.mailbox.routing import next_agent
 from broker_node.mailbox.routing.replaced_agents import ReplacedAgents
 from broker_node.mailbox.routing.survey import AgentPresence, RerouteQuery, Scout, Survey
-from broker_node.mailbox.tasks.backlog import next_turn, routed_backlog
+from broker_node.mailbox.tasks.backlog import next_iteration, routed_backlog
 from broker_node.mailbox.tasks.moves import RETRY_MS, Destination, Moves, TaskSighting
 from broker_node.mailbox.tasks.task_store import Task, TaskRecord, TaskStore
 from broker_node.mailbox.writing.transfers import ReplyDone
@@ -223,7 +223,7 @@ class Rerouting:
         # Tasks that cannot move must not cause more work than their checks do.
         mailbox.hints.next_evacuation_ms = self._clock.wall_ms() + _CHECK_SPACING_MS * len(backlog)
         for start in range(0, len(backlog), _TASKS_PER_QUESTION):
-            await next_turn(self._mailboxes)
+            await next_iteration(self._mailboxes)
             if not self._moves.is_here(mailbox):
                 return
             ids = backlog[start : start + _TASKS_PER_QUESTION]

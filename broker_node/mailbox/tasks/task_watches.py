@@ -19,7 +19,7 @@ from broker_node.base.timers import RUN_MAX
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import ConnectionId, Mailbox
 from broker_node.mailbox.tasks.task_store import TaskStore
-from mq9.common.config.limits import TASK_REPLIES_PER_TURN
+from mq9.common.config.limits import TASK_REPLIES_PER_SLICE
 from mq9.errors import Mq9Error, error
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ class TaskWatches:
         self._by_reply: dict[tuple[ConnectionId, bytes], TaskWatch] = {}
         # The due requests of each connection. The connection whose turn is next comes first.
         self._due: OrderedDict[ConnectionId, OrderedDict[TaskWatch, None]] = OrderedDict()
-        self._turn: Timer | None = None
+        self._timer: Timer | None = None
 
     def wait(self, watch: TaskWatch, wait_ms: int) -> None:
         """Call `done` when the watch has news, or after `wait_ms`. Raises LIMIT_EXCEEDED.
@@ -152,7 +152,7 @@ class TaskWatches:
 
     def _on_timeout(self, watch: TaskWatch) -> int:
         self._wake([watch])
-        return RUN_MAX // TASK_REPLIES_PER_TURN
+        return RUN_MAX // TASK_REPLIES_PER_SLICE
 
     def _wake(self, watches: list[TaskWatch]) -> None:
         """End the waits of these requests: reply to the first ones, and make the others due."""
@@ -160,7 +160,7 @@ class TaskWatches:
             # The request is due, or the reply to another one has closed its connection.
             if watch.timer is None:
                 continue
-            may_go_now = position < TASK_REPLIES_PER_TURN and watch.owner not in self._due
+            may_go_now = position < TASK_REPLIES_PER_SLICE and watch.owner not in self._due
             if may_go_now and self._can_reply(watch):
                 self._finish(watch, None)
             else:
@@ -178,10 +178,10 @@ class TaskWatches:
         if watch.owner not in self._due:
             self._due[watch.owner] = OrderedDict()
         self._due[watch.owner][watch] = None
-        if self._turn is None:
-            self._turn = self._mailboxes.timers.at(self._now_s(), self._take_turn)
+        if self._timer is None:
+            self._timer = self._mailboxes.timers.at(self._now_s(), self._reply_to_due)
 
-    def _take_turn(self) -> int:
+    def _reply_to_due(self) -> int:
         """Reply to some due requests, one of each connection at a time.
 
         A connection whose socket is full gets one reply in a turn, because its other traffic can
@@ -190,7 +190,7 @@ class TaskWatches:
         blocked: set[ConnectionId] = set()
         may_continue = False
         try:
-            for _ in range(TASK_REPLIES_PER_TURN):
+            for _ in range(TASK_REPLIES_PER_SLICE):
                 if blocked >= self._due.keys():
                     break
                 owner, watches = next(iter(self._due.items()))
@@ -205,7 +205,9 @@ class TaskWatches:
                         self._finish(watch, None)
         finally:
             next_s = self._now_s() + (0 if may_continue else _BLOCKED_S)
-            self._turn = self._mailboxes.timers.at(next_s, self._take_turn) if self._due else None
+            self._timer = (
+                self._mailboxes.timers.at(next_s, self._reply_to_due) if self._due else None
+            )
         return RUN_MAX
 
     def _finish(self, watch: TaskWatch, failure: Mq9Error | None) -> None:

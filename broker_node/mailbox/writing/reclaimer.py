@@ -90,7 +90,7 @@ _OF_MAILBOX: Final = (
 )
 
 # rows that are examined between two checks of the time
-_TURN: Final = internal_bound("mailbox.reclaimer.turn", 32)
+_SLICE_ROWS: Final = internal_bound("mailbox.reclaimer.slice_rows", 32)
 _ROWS_PER_EXPIRED: Final = 2  # a scan reads this many rows in the time in which one is deleted
 _KEYS_PER_ROW: Final = 4  # a key is deleted this much faster than an expired message
 # removed mailboxes that one run works on
@@ -197,7 +197,7 @@ class Reclaimer:
         """Do one run: up to RECLAIM_PER_TICK rows for each job. Yields the work of each step."""
         expired = 0
         while expired < RECLAIM_PER_TICK:
-            used = self._try(self._expire, backend, _TURN)
+            used = self._try(self._expire, backend, _SLICE_ROWS)
             if not used:
                 break
             expired += used

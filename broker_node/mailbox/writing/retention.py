@@ -71,7 +71,7 @@ _STEPS_MAX: Final = 256  # of one SEND that needs the space of many small messag
 _REST: Final = 9  # a pause of this many times the work limits a search to a tenth of the time
 _FRUITLESS_MAX: Final = 2  # steps of one SEND that may find nothing; then the client must retry
 _ROUND_S: Final = 5.0  # between two searches of all mailboxes, while memory or a quota is full
-_MAILBOXES_PER_TURN: Final = 16  # mailboxes that such a search examines together
+_MAILBOXES_PER_SLICE: Final = 16  # mailboxes that such a search examines together
 _PURGE: Final = "the owner removes them with MAILBOX.PURGE or `mq9 mailbox purge --what`"
 _OPEN_TASKS: Final = (
     "Open tasks use the space, with their inputs and steps: "
@@ -417,7 +417,7 @@ class Retention:
         """Search the next mailboxes with groups, because the memory or a quota is full."""
         start, stop = shard_range(backend.shard)
         start = max(start, self._walks.get(backend, b"\0"))
-        for _ in range(_MAILBOXES_PER_TURN):
+        for _ in range(_MAILBOXES_PER_SLICE):
             keys = backend.store.keys(Table.GROUP, start, stop, 1)
             if not keys:
                 self._walks.pop(backend, None)

@@ -64,7 +64,7 @@ from mq9.common.config.limits import (
     AMQP_LOGIN_S,
     AMQP_UNCONFIRMED_MAX,
     CONNECT_BYTES_MAX,
-    TURN_S,
+    SLICE_S,
 )
 from mq9.protocol.address import hide_owner_tokens
 
@@ -169,7 +169,7 @@ class AmqpConnection(BaseSession[Input]):
     def _run(self, frames: Iterator[Input]) -> None:
         self._last_active_s = start_s = self._manager.clock.monotonic_s()
         try:
-            count, size, is_turn_over = self._process(frames, start_s + TURN_S)
+            count, size, is_slice_over = self._process(frames, start_s + SLICE_S)
             self.flush()
         except AmqpError as failure:
             self._manager.traffic.protocol_errors += 1
@@ -180,7 +180,7 @@ class AmqpConnection(BaseSession[Input]):
             self.end(AmqpError(Code.INTERNAL_ERROR, "see the log of the broker"))
         else:
             self.in_bytes += size
-            self._end_turn(frames, start_s, count, size, is_turn_over=is_turn_over)
+            self._end_slice(frames, start_s, count, size, is_slice_over=is_slice_over)
 
     def _process(self, frames: Iterator[Input], end_s: float) -> tuple[int, int, bool]:
         """Process frames.
@@ -290,8 +290,8 @@ class AmqpConnection(BaseSession[Input]):
     def release(self) -> None:
         """Release one hold on the input, and continue to process it after the last hold."""
         self.holds -= 1
-        if not self.holds and self._pending_frames is not None and not self._is_turn_over:
-            self._wait_for_turn()  # not at once: the caller can be in the middle of a commit
+        if not self.holds and self._pending_frames is not None and not self._is_slice_over:
+            self._wait_for_slice()  # not at once: the caller can be in the middle of a commit
 
     def take_place(self) -> bool:
         """Count a channel or a consumer like a subscription. False: the connection has ended."""
@@ -477,8 +477,8 @@ class AmqpConnection(BaseSession[Input]):
 
     def on_disconnected(self, reason: str) -> bool:
         """Handle the end of the socket, but still process the publications that were received."""
-        if self._pending_frames is not None and self._expected is None and not self._is_turn_over:
-            self._wait_for_turn()
+        if self._pending_frames is not None and self._expected is None and not self._is_slice_over:
+            self._wait_for_slice()
         return BaseSession.on_disconnected(self, reason)
 
     def _on_ended(self) -> None:

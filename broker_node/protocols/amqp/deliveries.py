@@ -59,7 +59,7 @@ class Deliveries:
         self._connection = channel.connection
         self._consumers: dict[str, Consumer] = {}  # by consumer tag
         self._awake: set[Consumer] = set()  # All other consumers are resting, or not active.
-        self._turns = itertools.count()  # see `Consumer.turn`
+        self._positions = itertools.count()  # see `Consumer.position`
         self._unacked = channel.unacked
         self._prefetch = AMQP_UNACKED_MAX  # of each new consumer
         self._shared_prefetch = AMQP_UNACKED_MAX  # of all consumers together
@@ -114,7 +114,7 @@ class Deliveries:
             prefetch=self._prefetch,
             acknowledges=not method.no_ack,
             timeout_ms=source.opened.timeout_ms,
-            turn=next(self._turns),
+            position=next(self._positions),
         )
 
     def _on_opened(
@@ -126,9 +126,9 @@ class Deliveries:
         consumer = self._consumers[tag] = self._new_consumer(method, tag, number, source)
         consumer.timeout_ms = timeout_ms or consumer.timeout_ms
         self._channel.reply(method, tag)
-        self._on_turn(consumer, source)
+        self._start_if_active(consumer, source)
 
-    def _on_turn(self, consumer: Consumer, result: OpenedQueue | Failure) -> None:
+    def _start_if_active(self, consumer: Consumer, result: OpenedQueue | Failure) -> None:
         """Start a consumer, unless another one is the single active consumer of its queue.
 
         An inactive consumer asks the queue again after a pause.
@@ -148,14 +148,14 @@ class Deliveries:
             self._ask(consumer)
         else:
             self._connection.broker.hooks.call_later(
-                AMQP_RETRY_S, partial(self._ask_for_turn, consumer)
+                AMQP_RETRY_S, partial(self._ask_if_active, consumer)
             )
 
-    def _ask_for_turn(self, consumer: Consumer) -> None:
+    def _ask_if_active(self, consumer: Consumer) -> None:
         if self._consumers.get(consumer.tag) is consumer:
             self._connection.routing.open(
                 consumer.queue,
-                partial(self._on_turn, consumer),
+                partial(self._start_if_active, consumer),
                 consumes=False,
                 number=consumer.number,
             )
@@ -237,7 +237,7 @@ class Deliveries:
         """Run one round: let the consumers fetch, beginning with the least recently served."""
         self._will_ask = False
         self._awake = {each for each in self._awake if not each.is_resting}
-        consumers = sorted(self._awake, key=attrgetter("turn"))
+        consumers = sorted(self._awake, key=attrgetter("position"))
         overtaken = [each for each in consumers if each.is_next]
         if overtaken:
             consumers = overtaken[:1]
@@ -283,7 +283,7 @@ class Deliveries:
 
     def catch_up(self) -> None:
         """Deliver what the queues have for the consumers now. This counts as work in progress."""
-        for consumer in sorted(self._consumers.values(), key=attrgetter("turn")):
+        for consumer in sorted(self._consumers.values(), key=attrgetter("position")):
             if consumer.is_active and (capacity := self._capacity(consumer)):
                 request = FeedFetch(
                     consumer.number,
@@ -342,7 +342,7 @@ class Deliveries:
             self._unacked.report(consumer, Outcome.DONE, list(acknowledged))
         consumer.reader.release([each.msg_id for each in messages[capacity:]])
         if capacity:
-            consumer.turn = next(self._turns)
+            consumer.position = next(self._positions)
             self._deliver(consumer, messages[:capacity])
         else:
             consumer.is_next = True

@@ -55,7 +55,7 @@ class Consumer:
     is_next: bool = False
     # Its queue is gone. It reports no outcomes, because the next queue with this name reuses ids.
     is_deleted: bool = False
-    turn: int = 0  # Among the consumers of its channel, the lowest one asks first.
+    position: int = 0  # Among the consumers of its channel, the lowest one asks first.
 
     @property
     def own_capacity(self) -> int:

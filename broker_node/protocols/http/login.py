@@ -81,7 +81,7 @@ async def _authenticate(server: ServerHost, request: web.Request) -> Identity:
         raise unauthorized("send the header Authorization: Bearer TOKEN")
     # The refusal waits for its turn, which slows down guessing.
     guess = network_of(address), hash(authorization)
-    while not clients.auth_errors.take_turn(*guess, broker.clock.monotonic_s()):  # noqa: ASYNC110  # NATS clients poll it too
+    while not clients.auth_errors.try_acquire(*guess, broker.clock.monotonic_s()):  # noqa: ASYNC110  # NATS clients poll it too
         await asyncio.sleep(clients.timing.tick_s)
     log.warning("an HTTP client from %s sent wrong credentials", address)
     raise unauthorized("wrong credentials")

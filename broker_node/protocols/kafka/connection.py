@@ -62,7 +62,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("mq9.kafka")
 
 _MECHANISMS: Final = ["PLAIN", "OAUTHBEARER"]
-_TOPICS_PER_TURN: Final = internal_bound("kafka.connection.topics_per_turn", 256)
+_TOPICS_PER_SLICE: Final = internal_bound("kafka.connection.topics_per_slice", 256)
 _SIZE_BYTES: Final = 4
 
 
@@ -275,7 +275,7 @@ async def _encode_metadata(request: Request, reply: MetadataResponse) -> bytes:
     encoded: list[Any] = []
     for topic in reply.topics:
         encoded.append(Encoded(encode(topic, request.version, is_flexible=request.is_flexible)))
-        if len(encoded) % _TOPICS_PER_TURN == 0:
+        if len(encoded) % _TOPICS_PER_SLICE == 0:
             await asyncio.sleep(0)
     return encode_reply(request, reply._replace(topics=encoded))
 

@@ -106,7 +106,7 @@ class Producers:
         self.batch_bytes_max = KAFKA_BATCH_BYTES_MAX + broker.settings.max_payload
         self.held_bytes = Shares(KAFKA_BATCHES_BYTES_MAX + 4 * broker.settings.max_payload)
         self.gaps = SequenceGaps(broker.clock)
-        self.turn = asyncio.Lock()  # one batch works in each turn of the event loop
+        self.slice_lock = asyncio.Lock()  # one batch works in each turn of the event loop
         # One batch expands at a time, because `held_bytes` counts its memory only afterwards.
         self._expanding = asyncio.Lock()
 
@@ -213,7 +213,7 @@ class _Append:
     async def run(self, data: bytes) -> int:
         """Store the batch, and return the offset of its first record, or -1 if it is unknown."""
         try:
-            await self._take_turn()
+            await self._wait_for_slice()
             return await self._store(data)
         except (Refusal, Mq9Error) as failure:
             batch = header_of(data)
@@ -237,7 +237,7 @@ class _Append:
         elif self._broker.access.checks is not None:
             await policy.prepare(mailbox, messages)
         for start in range(0, batch.length, KAFKA_STEP_RECORDS):
-            await self._take_turn()
+            await self._wait_for_slice()
             barrier = self._broker.publisher.barrier if stream else None
             if barrier is not None and not barrier.is_current:
                 # The barrier would hold the publications back, and the step would see no results.
@@ -262,7 +262,7 @@ class _Append:
         if not needs_grants and not has_policy:
             return
         for start in range(0, len(messages), KAFKA_STEP_RECORDS):
-            await self._take_turn()
+            await self._wait_for_slice()
             some = messages[start : start + KAFKA_STEP_RECORDS]
             if needs_grants:
                 self._check_grants(some, policy.author)
@@ -308,9 +308,9 @@ class _Append:
         owner = id_owner(None if access is None else access.author)
         return Sequence(partition, mailbox, owner, batch, self._producers.gaps)
 
-    async def _take_turn(self) -> None:
+    async def _wait_for_slice(self) -> None:
         """Wait until other clients and batches have had a turn, and the broker has capacity."""
-        async with self._producers.turn:
+        async with self._producers.slice_lock:
             await asyncio.sleep(0)  # other clients have their turn
             while self._broker.is_overloaded():  # noqa: ASYNC110  # the broker has no event for this
                 await asyncio.sleep(_PAUSE_S)
@@ -375,7 +375,7 @@ class _Append:
             if is_step_full or uncounted_bytes > 2 * HEADERS_BYTES_MAX:
                 self._hold(uncounted_bytes)
                 uncounted_bytes = 0
-                await self._take_turn()
+                await self._wait_for_slice()
         return messages
 
     def _step(self, batch: Batch, start: int, all_messages: list[Publish]) -> None:

@@ -209,8 +209,8 @@ class KafkaServer:
         if self.broker.audit is not None:
             self.broker.audit.add_refusal(Actor("", "", client.address), "CONNECT")
         now_s = self.broker.clock.monotonic_s
-        take_turn = self._clients.auth_errors.take_turn
-        while not take_turn(client.network, credentials, now_s()):  # noqa: ASYNC110  # NATS clients poll the schedule too
+        try_acquire = self._clients.auth_errors.try_acquire
+        while not try_acquire(client.network, credentials, now_s()):  # noqa: ASYNC110  # NATS clients poll the schedule too
             await asyncio.sleep(self._clients.timing.tick_s)
 
     def hold(self, connection: Connection, size: int) -> None:

@@ -67,7 +67,7 @@ _GATHER_S: Final = 0.05  # the pause of a Fetch that has records, but fewer than
 # A list of topics waits this long for a new leader, which is enough for a usual failover.
 _LIST_WAIT_S: Final = 5.0
 _LIST_RETRY_S: Final = 0.1
-_NAMES_PER_TURN: Final = internal_bound("kafka.topic_requests.names_per_turn", 256)
+_NAMES_PER_SLICE: Final = internal_bound("kafka.topic_requests.names_per_slice", 256)
 
 
 class _Read(NamedTuple):
@@ -145,7 +145,7 @@ class TopicRequests:
         public = set(addresses)
         names = dict.fromkeys([AUDIT] if self._topics.has_audit(client) else [])
         for count, address in enumerate(addresses + unlisted):
-            if count % _NAMES_PER_TURN == 0:
+            if count % _NAMES_PER_SLICE == 0:
                 await asyncio.sleep(0)  # other clients have their turn
             if has_grants or address in public or not may_be_secret(address):
                 names.update(dict.fromkeys(_names_of(client, address)))

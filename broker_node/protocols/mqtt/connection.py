@@ -56,8 +56,8 @@ from mq9.common.config.limits import (
     MQTT_LEVELS_PER_FILTER,
     MQTT_LOGIN_S,
     MQTT_RUN_MAX,
+    SLICE_S,
     SUBSCRIPTION_TOKENS_MAX,
-    TURN_S,
 )
 from mq9.protocol.address import HIDDEN, hide_owner_tokens
 
@@ -148,20 +148,20 @@ class MqttConnection(BaseSession[_Input]):
         self._last_active_s = start_s = now_s()
         count = 0
         bytes_before = self.in_bytes
-        is_turn_over = False
+        is_slice_over = False
         try:
             while not (
                 self.holds
                 or self.is_authenticating
                 or self.link.is_stopped
                 or self._ignores_input
-                or is_turn_over
+                or is_slice_over
             ):
                 frame = next(frames, None)
                 if frame is None:
                     break
-                count += self._process(frame, start_s + TURN_S)
-                is_turn_over = now_s() >= start_s + TURN_S
+                count += self._process(frame, start_s + SLICE_S)
+                is_slice_over = now_s() >= start_s + SLICE_S
         except MqttError as failure:
             self._manager.traffic.protocol_errors += 1
             self.end(failure.reason, str(failure))
@@ -169,8 +169,8 @@ class MqttConnection(BaseSession[_Input]):
             log.exception("a bug in a packet of %s", self.label)
             self.end(Reason.IMPLEMENTATION_ERROR, "internal error")
         if not self._has_ended:
-            self._end_turn(
-                frames, start_s, count, self.in_bytes - bytes_before, is_turn_over=is_turn_over
+            self._end_slice(
+                frames, start_s, count, self.in_bytes - bytes_before, is_slice_over=is_slice_over
             )
         else:
             self._manager.traffic.in_msgs += count
@@ -215,11 +215,11 @@ class MqttConnection(BaseSession[_Input]):
     def release(self) -> None:
         """Release one hold on the input, and continue to process it after the last hold."""
         self.holds -= 1
-        if not self.holds and self._pending_frames is not None and not self._is_turn_over:
+        if not self.holds and self._pending_frames is not None and not self._is_slice_over:
             # The input must not continue at once, because the caller can be in the middle of a
             # commit. As steps, many clients continue before the next commit.
-            self._is_turn_over = True
-            self.steps.run_later(self.account.name, self.on_next_turn)
+            self._is_slice_over = True
+            self.steps.run_later(self.account.name, self.on_next_slice)
 
     # --- Login and access -------------------------------------------------------------------------
 
@@ -439,8 +439,8 @@ class MqttConnection(BaseSession[_Input]):
 
         It can contain publications, and the DISCONNECT that cancels the will.
         """
-        if self._pending_frames is not None and self._is_connected and not self._is_turn_over:
-            self._wait_for_turn()
+        if self._pending_frames is not None and self._is_connected and not self._is_slice_over:
+            self._wait_for_slice()
         return BaseSession.on_disconnected(self, reason)
 
     def _on_ended(self) -> None:

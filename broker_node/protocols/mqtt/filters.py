@@ -108,8 +108,8 @@ class Filters:
         "_levels",
         "_link",
         "_session",
+        "_steps",
         "_subscriptions",
-        "_turns",
         "_warnings",
     )
 
@@ -126,7 +126,7 @@ class Filters:
         self._session = session
         self._subscriptions = subscriptions
         self._feeds = feeds
-        self._turns = broker.parts[MqttSteps]
+        self._steps = broker.parts[MqttSteps]
         self._counted: set[str] = set()  # the patterns that count for the limits
         self._levels = self._warnings = 0
         self._is_closed = False
@@ -136,7 +136,7 @@ class Filters:
         self._link.pause()
         mailboxes: list[Filter] = []
         parts = portions(list(self._session.filters.values()), lambda wanted: wanted.pattern)
-        self._turns.each(
+        self._steps.each(
             self._account,
             parts,
             partial(self._restore, mailboxes),
@@ -294,7 +294,7 @@ class Filters:
                 self._subscriptions.restore(self._session.filters[pattern])
         change.stored += change.accepted.values()
         if portion := next(change.portions, None):
-            self._turns.run_later(self._account, partial(self._subscribe, change, portion))
+            self._steps.run_later(self._account, partial(self._subscribe, change, portion))
         else:
             self._confirm(change)
 
@@ -305,7 +305,7 @@ class Filters:
         if change.text is not None and self._warnings < _WARNINGS_MAX:
             self._warn(change)
         parts = portions(change.stored, lambda wanted: wanted.pattern)
-        self._turns.each(self._account, parts, partial(self._begin, change.new), self._on_begun)
+        self._steps.each(self._account, parts, partial(self._begin, change.new), self._on_begun)
 
     def _warn(self, change: _Change) -> None:
         """Log refused filters, because many clients ignore the codes of a SUBACK.
@@ -379,7 +379,7 @@ class Filters:
         for pattern in patterns:
             self._remove(pattern)
         if portion := next(parts, None):
-            self._turns.run_later(self._account, partial(self._unsubscribe, portion, parts, reply))
+            self._steps.run_later(self._account, partial(self._unsubscribe, portion, parts, reply))
         else:
             self._link.send(reply)
             self._link.resume()

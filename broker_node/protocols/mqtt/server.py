@@ -41,7 +41,7 @@ class MqttServer:
             open_conversation=self.hub.open_conversation,
             make_port=partial(Port, broker, "mqtt"),
             call_soon=asyncio.get_running_loop().call_soon,
-            steps=self.hub.sessions.turns,
+            steps=self.hub.sessions.steps,
             on_count=self._on_count,
         )
 

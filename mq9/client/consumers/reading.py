@@ -19,7 +19,7 @@ from mq9.client.consumers.leases import LeaseKeeper
 from mq9.client.consumers.receive import Inboxes
 from mq9.client.requests.commands import CommandClient
 from mq9.client.requests.heartbeats import Heartbeats
-from mq9.client.requests.turns import Turns
+from mq9.client.requests.limiter import RequestLimiter
 from mq9.client.runtime.background import BackgroundThread, call_on, process_number, release
 from mq9.client.transport.retry import GRACE_S, Attempts
 
@@ -40,7 +40,7 @@ class Reading:
         self.keeper = LeaseKeeper(client)
         self.inboxes = Inboxes(client, self.keeper)
         self.heartbeats = Heartbeats(client, thread.loop, self.keeper.has_unfinished)
-        self.first_fetches = Turns(client.channel.connection)
+        self.first_fetches = RequestLimiter(client.channel.connection)
         self.consumers: dict[Consumer, None] = {}
         self._forget_at = 0  # with so many consumers, `add` drops those that have ended
         self._thread = thread

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from mq9.client.requests.commands import CommandClient
-from mq9.client.requests.turns import Turns
+from mq9.client.requests.limiter import RequestLimiter
 from mq9.client.runtime.background import Signal, call_on
 from mq9.client.runtime.loop_probe import LoopProbe
 from mq9.errors import Mq9Error
@@ -67,7 +67,7 @@ class Heartbeats:
         self._worker_loops: dict[str, asyncio.AbstractEventLoop] = {}  # the same keys
         self._unserved: set[str] = set()  # own mailboxes whose last worker has ended with an error
         self._checks: set[asyncio.Task[None]] = set()  # of workers that have just ended
-        self._turns = Turns(client.channel.connection)
+        self._limiter = RequestLimiter(client.channel.connection)
         self._is_due = Signal()
         self._is_busy = is_busy
         self._probe = LoopProbe(on_recovered=self._is_due.set)
@@ -221,7 +221,7 @@ class Heartbeats:
 
     async def _report(self, instance: Instance) -> None:
         try:
-            async with self._turns.take():
+            async with self._limiter.take():
                 await instance.send_report(self._client)
         except Mq9Error as failure:
             log.warning("agent %s: %s; retrying", instance.name, failure)

@@ -32,7 +32,7 @@ from mq9.client.runs.task_link import running_task
 from mq9.client.runs.waits import SETTLE_S, Waits
 
 # In this many turns of the event loop, an outcome passes twenty levels of `gather`.
-TURNS: Final = 64
+SETTLE_ITERATIONS: Final = 64
 # Sequential code counts no turns. There, a call within this time has not waited for I/O.
 PROMPT_S: Final = 0.002
 BUSY_S_MAX: Final = 60.0  # A stall waits this long for branches that work.
@@ -72,7 +72,7 @@ class Dispatcher:
         self._awaited: set[Call] = set()
         self._receiver: Call | None = None  # This call has not yet taken its delivered outcome.
         self._position_before = 0  # The position of the replay before that outcome.
-        self._turns = 0  # The turns that remain until the function counts as settled.
+        self._iterations_left = 0  # The turns that remain until the function counts as settled.
         # The number of open `holding` blocks.
         self._holds = 0
         self._last_news_s = started_s
@@ -86,7 +86,7 @@ class Dispatcher:
     @property
     def is_prompt(self) -> bool:
         """Whether the function still reacts to the latest outcome."""
-        if self._turns:
+        if self._iterations_left:
             return not self._io_watch.has_woken_caller()
         return self.is_sequential and time.monotonic() - self._last_news_s < PROMPT_S
 
@@ -186,7 +186,7 @@ class Dispatcher:
         while True:
             await asyncio.sleep(0)
             is_waking_receiver = self._receiver in self._waiting and not self._waits.is_over
-            if not (self._turns or is_waking_receiver):
+            if not (self._iterations_left or is_waking_receiver):
                 return
 
     # --- Waits that have ended while no run was active --------------------------------------------
@@ -210,11 +210,11 @@ class Dispatcher:
         """Return after all waits that ended before `time_ms`, on the broker's clock."""
         if len(self._replay.open) <= 1:
             return
-        turn = self._loop.create_future()
-        self._ready.append((time_ms, turn))
+        released = self._loop.create_future()
+        self._ready.append((time_ms, released))
         self._on_news()
         with self._waits.work():
-            await turn
+            await released
         await self._check()
 
     def _release_ready(self) -> None:
@@ -262,25 +262,27 @@ class Dispatcher:
 
     def _settle(self) -> None:
         """Start counting turns, or start again. `_advance` follows the last turn."""
-        if not self._turns:
+        if not self._iterations_left:
             self._note_due_tasks()
-            self._loop.call_soon(self._on_turn)
+            self._loop.call_soon(self._on_iteration)
             self._waits.set_replaying(is_replaying=True)
-        self._turns = TURNS
+        self._iterations_left = SETTLE_ITERATIONS
 
     def _note_due_tasks(self) -> None:
         if not (self.is_sequential or self._replay.matcher.lockstep.is_timed):
             self._io_watch.on_due(due_tasks(self._loop, running_task, self._task))
 
-    def _on_turn(self) -> None:
+    def _on_iteration(self) -> None:
         self._note_due_tasks()
         self._io_watch.look()
         if may_have_callbacks(self._loop, running_task, self._task):
-            self._turns -= 1
+            self._iterations_left -= 1
         else:
-            self._turns = 0  # Nothing of this run is ready, so more turns would change nothing.
-        if self._turns:
-            self._loop.call_soon(self._on_turn)
+            self._iterations_left = (
+                0  # Nothing of this run is ready, so more turns would change nothing.
+            )
+        if self._iterations_left:
+            self._loop.call_soon(self._on_iteration)
             return
         self._io_watch.on_settled()
         self._advance(has_settled=True)
@@ -290,7 +292,7 @@ class Dispatcher:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if self._turns:
+        if self._iterations_left:
             return
         if self.mismatch is None and not self._waits.is_over:
             try:
@@ -300,7 +302,9 @@ class Dispatcher:
         self._waits.set_replaying(is_replaying=self._is_active())
 
     def _is_active(self) -> bool:
-        return bool(self._turns or self._timer or self._receiver) and self.mismatch is None
+        return (
+            bool(self._iterations_left or self._timer or self._receiver) and self.mismatch is None
+        )
 
     def _decide(self, *, has_settled: bool) -> None:
         """Fire a recorded timeout, or release new work and deliver the next outcome."""

@@ -58,9 +58,9 @@ GREETING_SHARE: Final = 0.4
 # processor time, and servers wait for 2 s.
 AT_ONCE: Final = 32
 
-_turns: Final[WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], asyncio.Semaphore]] = (
-    WeakValueDictionary()
-)
+_semaphores: Final[
+    WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], asyncio.Semaphore]
+] = WeakValueDictionary()
 
 
 def connecting(url: str = "") -> asyncio.Semaphore:
@@ -69,7 +69,7 @@ def connecting(url: str = "") -> asyncio.Semaphore:
     Without it, thousands of agents would open all their sockets first, and answer no server in
     time. Each `url` has its own semaphore, so that a dead address delays no other one.
     """
-    return _turns.setdefault((asyncio.get_running_loop(), url), asyncio.Semaphore(AT_ONCE))
+    return _semaphores.setdefault((asyncio.get_running_loop(), url), asyncio.Semaphore(AT_ONCE))
 
 
 class ConnectOptions(TypedDict, total=False):
@@ -296,7 +296,7 @@ class Dialer:
     async def _dial(
         self, server: Server, tls: ssl.SSLContext | None, tls_after_s: float | None
     ) -> Link:
-        link = Link(server, self._events, turn=self._dials[server])
+        link = Link(server, self._events, attempt=self._dials[server])
         self._dials[server] += 1
         try:
             await link.greet(tls, self._tls_name(server), tls_after_s)

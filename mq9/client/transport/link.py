@@ -87,8 +87,8 @@ class LinkEvents(Protocol):
 class Link(asyncio.BufferedProtocol):
     """The asyncio protocol of one socket. The future `lost` is done when the socket has closed."""
 
-    def __init__(self, server: Server, events: LinkEvents, turn: int = 0) -> None:
-        """`turn` counts the earlier links to this server."""
+    def __init__(self, server: Server, events: LinkEvents, attempt: int = 0) -> None:
+        """`attempt` counts the earlier links to this server."""
         self.server = server
         self.info: dict[str, Any] = {}
         self.received = 0  # how often data has arrived
@@ -103,7 +103,7 @@ class Link(asyncio.BufferedProtocol):
         self.remote = ("", 0)  # IP address and port
         self._loop = asyncio.get_running_loop()
         self._events = events
-        self._turn = turn
+        self._attempt = attempt
         self._rejection_type = Rejected  # the kind of the last -ERR
         self._parser = ReplyParser()
         self._websocket: WebSocket | None = None
@@ -152,7 +152,7 @@ class Link(asyncio.BufferedProtocol):
             raise NotTlsFirst from failure
 
     async def _open_socket(self, tls: ssl.SSLContext | None, tls_name: str) -> None:
-        opened = await open_socket(self.server.host, self.server.port, self._turn)
+        opened = await open_socket(self.server.host, self.server.port, self._attempt)
         await self._loop.create_connection(
             lambda: self, sock=opened, ssl=tls, server_hostname=tls_name if tls else None
         )

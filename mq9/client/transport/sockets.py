@@ -15,14 +15,14 @@ from typing import Any, Final
 HEAD_START_S: Final = 0.25  # of each address before the next one
 
 
-async def open_socket(host: str, port: int, turn: int) -> socket.socket:
+async def open_socket(host: str, port: int, attempt: int) -> socket.socket:
     """Return the first socket that connects.
 
-    Each `turn` begins with the next address, because a hung broker still accepts connections.
+    Each `attempt` begins with the next address, because a hung broker still accepts connections.
     Raises ConnectionRefusedError if any address has refused, and otherwise the first OSError.
     """
     waiting = deque(await _resolve(host, port))
-    waiting.rotate(-turn)
+    waiting.rotate(-attempt)
     running: set[asyncio.Task[socket.socket]] = set()
     failures: list[OSError] = []
     try:

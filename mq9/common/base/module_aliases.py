@@ -101,6 +101,7 @@ ALIASES: Final = {
     "mq9.client.delays": "mq9.client.requests.delays",
     "mq9.client.objects": "mq9.client.requests.objects",
     "mq9.client.purge": "mq9.client.requests.purge",
+    "mq9.client.requests.turns": "mq9.client.requests.limiter",
     "mq9.client.repeats": "mq9.client.requests.repeats",
     "mq9.client.schedules": "mq9.client.requests.schedules",
     "mq9.client.webhooks": "mq9.client.requests.webhooks",

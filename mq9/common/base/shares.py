@@ -84,7 +84,7 @@ class Shares:
         return self._used_by.get(account, 0)
 
 
-class TurnQueue(Generic[Item]):
+class RoundRobinQueue(Generic[Item]):
     """Items that wait for their turn. Users alternate, and the items of a user keep their order."""
 
     __slots__ = ("_count", "_items")

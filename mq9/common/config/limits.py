@@ -51,9 +51,9 @@ SUBSCRIPTION_TOKENS_MAX: Final = 32_000
 READ_PAUSE_PENDING_BYTES: Final = 1024 * 1024
 # the input of a connection is processed this long, then the others have their turn; a switch takes
 # 0.05 ms, and a commit
-TURN_S: Final = 0.004
+SLICE_S: Final = 0.004
 # the same for all connections of a user together, while other users are connected
-ACCOUNT_TURN_S: Final = 0.004
+ACCOUNT_SLICE_S: Final = 0.004
 # of messages whose many subscribers get them in turns; more get no pause
 FANOUT_WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
 #: same as nats-server; with more unsent bytes, a client is a slow consumer
@@ -270,7 +270,7 @@ POSTPONED_WINDOW_BYTES_MAX: Final = 2048
 #: requests that wait for tasks, about 2 kB each: three for each of 60,000 callers of one user
 TASK_WAITERS_MAX: Final = 200_000
 # replies to such requests before the other clients have their turn: 3 to 5 ms
-TASK_REPLIES_PER_TURN: Final = internal_bound("task_replies_per_turn", 200)
+TASK_REPLIES_PER_SLICE: Final = internal_bound("task_replies_per_slice", 200)
 # the same for idle MQTT clients, each with a queue and a mailbox; others ask once a second
 FEEDS_MAX: Final = 1_000_000
 # MQTT clients that wait for one mailbox; each new message is compared with all
@@ -996,7 +996,7 @@ ARCHIVE_ROUND_S: Final = 5.0
 # mailboxes that it examines in one step; most of them take 10 µs
 ARCHIVES_PER_TICK: Final = 16
 # of one mailbox, before the others have their turn
-ARCHIVE_BLOCKS_PER_TURN: Final = 256
+ARCHIVE_BLOCKS_PER_SLICE: Final = 256
 # objects read at the same time, each in a thread
 ARCHIVE_DOWNLOADS_MAX: Final = 4
 # objects that requests wait for; with more, clients must retry

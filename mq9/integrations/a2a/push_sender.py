@@ -44,7 +44,7 @@ from mq9.integrations.a2a.version_0_3 import encode_task
 
 log = logging.getLogger("mq9.integrations")
 
-TURN_S: Final = WAIT_S  # a job keeps its place for this time
+SLICE_S: Final = WAIT_S  # a job keeps its place for this time
 RETURN_S: Final = 1.0  # and then leaves it to others for this time
 BUSY_S: Final = 5.0  # the pause if there is no place, or the broker has a problem
 
@@ -137,7 +137,7 @@ class _Sender:
             return
         progress = await self._configs.progress(job.task_id, job.config_id, subscription)
         now_s = asyncio.get_running_loop().time
-        end_s = now_s() + TURN_S
+        end_s = now_s() + SLICE_S
         position = Position(progress.after, progress.question)
         while (left_s := end_s - now_s()) > 0:
             found = await next_events(
@@ -147,7 +147,7 @@ class _Sender:
                 found = await self._whole_task(job.task_id)
             position = found.position
             for generation, events in groupby(found.events, itemgetter(0)):
-                if now_s() > end_s + TURN_S:  # the receiver is slow
+                if now_s() > end_s + SLICE_S:  # the receiver is slow
                     raise RetryLater(RETURN_S)
                 for _, event in events:
                     if not await self._notify(job, progress, event):

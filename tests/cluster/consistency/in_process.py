@@ -52,9 +52,9 @@ class InProcessTarget:
             for client in self._clients.values():
                 for reply in client.take() if client.wire.flushed else ():
                     _resolve(self._replies.pop(reply.subject), reply.payload)
-            turn = loop.create_future()
-            loop.call_soon(_resolve, turn)
-            await turn
+            resumed = loop.create_future()
+            loop.call_soon(_resolve, resumed)
+            await resumed
         await task
 
     # --- Clients ----------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ import pytest
 from broker_node.features.federation.wire import STORE, Call, Letter
 from broker_node.storage.interface import Table
 from mq9.testing.broker import header_block
-from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
+from mq9.testing.work import ITERATION_CALLS_MAX, WorkCounter
 from tests.cluster.in_process_cluster import SLOTS
 from tests.features.federation.conftest import MakeSite
 from tests.features.federation.link_requests import ack_with_sends, call, store
@@ -275,7 +275,7 @@ def test_sender_without_its_grant_stops_no_other_user(us: FederatedSite, eu: Fed
 
 
 @pytest.mark.slow
-def test_refusals_of_a_batch_take_turns(us: FederatedSite, eu: FederatedSite) -> None:
+def test_refusals_of_a_batch_yield(us: FederatedSite, eu: FederatedSite) -> None:
     wire = Wire(us, eu)
     wire.run(2)
     for number in range(8):  # Each broker learns that the link can take large batches.
@@ -288,5 +288,5 @@ def test_refusals_of_a_batch_take_turns(us: FederatedSite, eu: FederatedSite) ->
     eu.loop.run()
     with WorkCounter(us.loop) as work:
         wire.run(2)
-    assert work.most <= TURN_CALLS_MAX
+    assert work.most <= ITERATION_CALLS_MAX
     assert us.operator.command("MAILBOX.INFO.refused.eu")["messages"] == us.status().refused == 1200

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.features.federation.linked_sites import FederatedSite, Wire
 
 
-def test_messages_from_another_cluster_take_turns(
+def test_messages_from_another_cluster_alternate(
     us: FederatedSite, eu: FederatedSite, wire: Wire
 ) -> None:
     for key in "aaab":

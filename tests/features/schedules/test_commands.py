@@ -181,9 +181,9 @@ def test_stop_at_each_step_of_a_round(tmp_path: Path, caplog: pytest.LogCaptureF
     names = [str(number) for number in range(70)]
     for name in names:
         site.set(name=name, every=10)
-    for turns in range(8):
+    for iterations in range(8):
         site.broker.clock.advance(10)
-        for _ in range(turns):
+        for _ in range(iterations):
             site.broker.loop.turn()
         site.broker.restart()
     site.client = site.broker.client()

@@ -66,7 +66,7 @@ def test_run_overtakes_those_of_another_user(is_cluster: bool) -> None:
             )
         )
         office.host.clock.advance(12)
-        with office.short_turns():
+        with office.short_iterations():
             office.host.advance(1)
         [run] = office.boss.command("MSG.QUERY.box", {"tags": ["boss"]})["messages"]
         assert run["msg_id"] < 400
@@ -83,7 +83,7 @@ def test_run_overtakes_those_of_another_user(is_cluster: bool) -> None:
     ],
 )
 def test_expression_without_a_time_is_cheap(body: dict[str, str]) -> None:
-    with MailboxWithUsers() as office, office.short_turns():
+    with MailboxWithUsers() as office, office.short_iterations():
         assert office.eve.command("SCHEDULE.SET.box", body)["code"] == "INVALID_REQUEST"
 
 
@@ -91,7 +91,7 @@ def test_search_for_the_latest_missed_time_is_cheap() -> None:
     with MailboxWithUsers() as office:
         fill(office, 1, cron="58,59 58,59 * " + "1-31/1," * 32 + "1W * *")
         office.host.clock.advance(30 * 86_400)
-        with office.short_turns():
+        with office.short_iterations():
             office.host.advance(1)
         assert office.info()["messages"] == 1
 

@@ -10,7 +10,7 @@ import pytest
 
 from mq9.common.config.limits import WEBHOOK_GAP_S, WEBHOOK_PAUSE_S
 from mq9.common.net.http_post import Outcome
-from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
+from mq9.testing.work import ITERATION_CALLS_MAX, WorkCounter
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.cluster.random_shards import reshape_at_random
 from tests.features.webhooks.recorded_calls import FAILED, NETWORKS, RecordingSender, ack, fetch
@@ -123,6 +123,6 @@ def test_calls_follow_the_work(seed: int, receiver: Receiver) -> None:
         for _ in range(20):
             run.act()
             run.wait()
-    assert work.most <= TURN_CALLS_MAX
+    assert work.most <= ITERATION_CALLS_MAX
     assert run.calls > 20
     run.cluster.close()

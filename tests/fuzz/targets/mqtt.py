@@ -84,7 +84,7 @@ def check(data: bytes) -> None:
             open_conversation=Hub(rig.broker, rig.broker.parts[MqttSessions]).open_conversation,
             make_port=partial(Port, rig.broker, "mqtt"),
             call_soon=rig.loop.call_soon,
-            steps=rig.broker.parts[MqttSessions].turns,
+            steps=rig.broker.parts[MqttSessions].steps,
             on_count=lambda _: None,
         )
         connection = Connection(rig.manager, make_session=make_session)

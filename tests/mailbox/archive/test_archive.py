@@ -179,9 +179,9 @@ def test_dead_letter_of_an_archived_message(s3_broker: ArchivingBroker) -> None:
 
 
 @pytest.mark.parametrize("is_next_commit", [False, True])
-@pytest.mark.parametrize("turns", range(4))
+@pytest.mark.parametrize("iterations", range(4))
 def test_dead_letter_during_archiving(
-    broker: ArchivingBroker, turns: int, *, is_next_commit: bool
+    broker: ArchivingBroker, iterations: int, *, is_next_commit: bool
 ) -> None:
     """The message leaves the mailbox, before or after it is in a block that is not durable yet."""
     client = _box(broker, dead_letter="dead")
@@ -189,7 +189,7 @@ def test_dead_letter_during_archiving(
         client.send("box", b"m")
     client.command("MSG.FETCH.box", ALL)
     broker.begin_to_archive()
-    for _ in range(turns):
+    for _ in range(iterations):
         broker.loop.turn()
     if is_next_commit:
         broker.broker.commit.close_batch()

@@ -34,11 +34,11 @@ class ArchiveMachine(MailboxMachine):
     def archive(self) -> None:
         self.broker.archive()
 
-    @rule(msg_id=IDS, turns=st.integers(0, 4))
-    def delete_during_archiving(self, msg_id: int, turns: int) -> None:
+    @rule(msg_id=IDS, iterations=st.integers(0, 4))
+    def delete_during_archiving(self, msg_id: int, iterations: int) -> None:
         """The message may be in a block that is not durable yet."""
         self.broker.begin_to_archive()
-        for _ in range(turns):
+        for _ in range(iterations):
             self.broker.loop.turn()
         self.delete(msg_id)
 

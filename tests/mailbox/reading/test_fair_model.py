@@ -119,7 +119,7 @@ class FairMailbox:
         yield from self.random.choices(list(weights), list(weights.values()), k=count)
 
 
-class Turns:
+class RotationCheck:
     """Checks the order of deliveries: by priority, by key in turns, and by id within a key."""
 
     def __init__(self, world: FairMailbox) -> None:
@@ -152,22 +152,22 @@ class Turns:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_no_key_gets_two_turns_while_another_one_waits(seed: int) -> None:
+def test_no_key_is_served_twice_while_another_one_waits(seed: int) -> None:
     world = FairMailbox(seed)
-    turns = Turns(world)
+    rotation = RotationCheck(world)
     for step in world.steps(250, send=6, fetch=6, done=8, retry=2, delete=1, leader=1):
         if step == "send":
             world.send(priorities=("normal", "normal", "urgent"))
         elif step == "fetch":
-            turns.fetch(world.random.randint(1, 3))
+            rotation.fetch(world.random.randint(1, 3))
             assert world.command("MAILBOX.INFO.box")["groups"][0]["lag"] == len(world.open)
         elif step == "delete":
             world.delete_one()
-            turns.passed.clear()
+            rotation.passed.clear()
         elif step == "leader":
             world.broker.advance(1.1)  # all leases are stored
             world.change_leader()
-            turns.passed.clear()
+            rotation.passed.clear()
             for msg_id in world.held:
                 world.report(msg_id, "working")
         elif world.held:

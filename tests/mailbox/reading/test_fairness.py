@@ -77,7 +77,7 @@ def test_more_keys_and_gaps_than_the_limits_lose_nothing(box: Box) -> None:
     assert len(received) == 2 * count
 
 
-def test_delayed_messages_tasks_and_schedules_take_turns(box: Box) -> None:
+def test_delayed_messages_tasks_and_schedules_alternate(box: Box) -> None:
     box.send("aaaa")
     box.send("b", delay=1)
     box.send("c", task="new")
@@ -90,7 +90,7 @@ def test_delayed_messages_tasks_and_schedules_take_turns(box: Box) -> None:
     assert box.fetch() == [1, 5, 6, 7, 8, 2, 3, 4]
 
 
-def test_messages_from_another_slot_take_turns() -> None:
+def test_messages_from_another_slot_alternate() -> None:
     cluster = InProcessCluster("ab")
     client, source, target = cluster["a"].client(), cluster.address_at("a"), cluster.address_at("b")
     for name in (source, target):
@@ -112,7 +112,7 @@ def test_messages_from_another_slot_take_turns() -> None:
     cluster.close()
 
 
-def test_archived_messages_take_turns() -> None:
+def test_archived_messages_alternate() -> None:
     broker = ArchivingBroker()
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "box", "storage": "archive"})
@@ -199,7 +199,7 @@ def test_a_later_message_of_a_task_does_not_block_its_key(box: Box) -> None:
     assert box.fetch() == [2]
 
 
-def test_a_queue_group_has_the_limits_but_no_turns(box: Box) -> None:
+def test_a_queue_group_has_the_limits_but_no_rotation(box: Box) -> None:
     box.update(key_limit=1, rate_limit=1)
     box.send("aaab")
     subscriber = box.broker.client()
@@ -210,7 +210,7 @@ def test_a_queue_group_has_the_limits_but_no_turns(box: Box) -> None:
     assert box.command("MAILBOX.INFO.box")["groups"][0]["lag"] == 0
 
 
-def test_each_priority_gets_its_turn(box: Box) -> None:
+def test_each_priority_is_served(box: Box) -> None:
     box.update(overtake_limit=3)
     box.send("--")
     box.send("-------", priority="urgent")

@@ -114,7 +114,7 @@ def test_window_without_tags_has_those_of_its_group(
     assert worker.ids() == [msg_id]
 
 
-def test_keys_take_turns_and_other_messages_take_no_place(box: TaggedBox) -> None:
+def test_keys_alternate_and_other_messages_take_no_place(box: TaggedBox) -> None:
     box.command("MAILBOX.UPDATE.box", key_limit=2)
     box.send("mine", "mine", "mine", fair_key="a")
     box.send("mine", "other", "other", "mine", fair_key="b")

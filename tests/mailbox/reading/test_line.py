@@ -61,7 +61,7 @@ def test_workers_of_several_versions_share_one_line(box: TaggedBox) -> None:
         assert worker.ids() == [msg_id]
 
 
-def test_silent_workers_cost_nothing_and_keep_their_turns(box: TaggedBox) -> None:
+def test_silent_workers_cost_nothing_and_keep_their_positions(box: TaggedBox) -> None:
     silent: list[Worker] = []
     alive = Worker(box.broker, 1)
 

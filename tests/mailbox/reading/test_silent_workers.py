@@ -75,7 +75,7 @@ def site(request: pytest.FixtureRequest) -> Iterator[WorkerCluster]:
     "headers", [{}, {"task": "new"}, {"priority": "urgent"}, {"fair_key": "k"}], ids=str
 )
 @pytest.mark.parametrize("second", [{"window": 9}, {}], ids=["window", "fetch"])
-def test_waiting_workers_take_turns(
+def test_waiting_workers_alternate(
     site: WorkerCluster, headers: dict[str, str], second: dict[str, Any]
 ) -> None:
     workers = [

@@ -89,7 +89,9 @@ def test_group_with_fair_keys_gets_the_old_value(
 
 
 @pytest.mark.parametrize("read", ["query with tags", "fetch with tags"])
-def test_read_of_several_turns_keeps_a_replaced_key(broker: InProcessBroker, read: str) -> None:
+def test_read_of_several_iterations_keeps_a_replaced_key(
+    broker: InProcessBroker, read: str
+) -> None:
     client, (command, body) = broker.client(), READS[read]
     for _ in range(4 * SCAN_ROWS):
         client.publish("MSG.SEND.box", b"other")

@@ -290,10 +290,10 @@ def watchlist_of(count: int) -> Watchlist:
     return watchlist
 
 
-def test_idle_mailboxes_take_turns() -> None:
+def test_idle_mailboxes_alternate() -> None:
     watchlist, rounds = watchlist_of(8), []
     for _ in range(4):
-        watchlist.add_in_turn(3)
+        watchlist.add_round_robin(3)
         rounds.append(listed(watchlist))
     assert (rounds, listed(watchlist)) == ([[0, 1, 2], [3, 4, 5], [6, 7], [0, 1, 2]], [])
 

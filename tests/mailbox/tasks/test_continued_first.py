@@ -59,7 +59,7 @@ def test_restart_does_not_load_the_passed_backlog(desk: TaskMailboxes) -> None:
     assert drain(desk) == ["old"] + ["new"] * 5
 
 
-def test_keys_keep_their_turns_and_a_wait_frees_its_key(desk: TaskMailboxes) -> None:
+def test_keys_keep_their_positions_and_a_wait_frees_its_key(desk: TaskMailboxes) -> None:
     good(desk.boss.command("MAILBOX.UPDATE.box", {"key_limit": 1}))
     for payload in (b"a1", b"a2"):
         desk.park_for(desk.start(payload, fair_key="a"), int(payload[1:]))

@@ -272,10 +272,10 @@ def test_nothing_is_evicted_beside_an_older_broker() -> None:
 
 
 @pytest.mark.slow
-def test_tombstones_are_bounded_and_turns_stay_short() -> None:
+def test_tombstones_are_bounded_and_iterations_stay_short() -> None:
     with TightMailboxes() as desk:
         tasks = desk.flood(400)
-        with desk.short_turns(ATOMIC_CALLS_MAX):  # An eviction is one atomic change.
+        with desk.short_iterations(ATOMIC_CALLS_MAX):  # An eviction is one atomic change.
             desk.flood(2, result=50_000)
             desk.wait(1)
         desk.flood(600, is_read=False)

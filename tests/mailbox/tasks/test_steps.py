@@ -197,7 +197,7 @@ def test_failed_deletion_of_steps_leaves_the_size_of_the_mailbox() -> None:
 
 
 @pytest.mark.slow
-def test_long_list_has_even_costs_and_leaves_in_short_turns() -> None:
+def test_long_list_has_even_costs_and_leaves_in_short_iterations() -> None:
     def calls_for_one() -> int:
         with WorkCounter(desk.host.loop) as work:
             good(desk.store(run, "one"))
@@ -210,7 +210,7 @@ def test_long_list_has_even_costs_and_leaves_in_short_turns() -> None:
         assert calls_for_one() <= first * 1.1
         assert str(TASK_STEPS_MAX) in desk.store(run, "too many")["error"]
         good(desk.update(run, "failed"))
-        with desk.short_turns():
+        with desk.short_iterations():
             assert len(json.dumps(desk.steps(run))) < STEP_PAGE_BYTES
             good(desk.call("RETRY", run, from_step=f"s{TASK_STEPS_MAX - 1000}"))
             good(desk.update(desk.take(), "completed"))

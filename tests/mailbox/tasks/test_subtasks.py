@@ -135,7 +135,7 @@ def test_depth_is_limited() -> None:
 
 
 @pytest.mark.slow
-def test_full_tree_is_read_and_canceled_in_short_turns() -> None:
+def test_full_tree_is_read_and_canceled_in_short_iterations() -> None:
     with TaskMailboxes() as desk:
         parent = desk.start()
         child = desk.child(parent)
@@ -145,7 +145,7 @@ def test_full_tree_is_read_and_canceled_in_short_turns() -> None:
         extra = good(desk.submit(child, "other"))
         assert fetch(desk.boss, box="other") == []
         assert "more than" in desk.status(extra)["reason"]
-        with desk.short_turns():
+        with desk.short_iterations():
             good(desk.call("CANCEL", parent))
             first = desk.call("TREE", parent)
             nodes = first["tasks"] + desk.call("TREE", parent, after=first["next"])["tasks"]

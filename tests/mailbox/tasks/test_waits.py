@@ -291,7 +291,7 @@ def test_workers_of_two_agents_learn_that_they_block_each_other(desk: TaskMailbo
 
 
 @pytest.mark.slow
-def test_many_tasks_continue_in_short_turns_and_stay_on_disk() -> None:
+def test_many_tasks_continue_in_slices_and_stay_on_disk() -> None:
     count = 5000
     with TaskMailboxes() as desk:
         caller, worker = desk.eve, desk.boss
@@ -304,7 +304,7 @@ def test_many_tasks_continue_in_short_turns_and_stay_on_disk() -> None:
         desk.restart()
         desk.wait(DAY_S - 60)
         assert desk.ready() == []
-        with desk.short_turns():
+        with desk.short_iterations():
             desk.wait(60)
         assert len(desk.ready(count=10)) == 10
         assert desk.info()["groups"][0]["lag"] == count

@@ -111,12 +111,12 @@ def test_failed_commit_changes_no_count(fill: Fill, what: str) -> None:
 @pytest.mark.slow
 @each_kind
 @pytest.mark.parametrize("end", ["purge", "expiry", "removal"])
-def test_many_end_in_turns(fill: Fill, what: str, end: str) -> None:
+def test_many_end_in_slices(fill: Fill, what: str, end: str) -> None:
     with MailboxWithUsers() as office:
         eve = office.eve
         for _ in range(1100):
             fill(eve)
-        with office.short_turns():
+        with office.short_iterations():
             if end == "purge":
                 assert purge(office, what) == 1100
             elif end == "removal":

@@ -66,7 +66,7 @@ def test_owner_token_replaces_the_right_to_read(is_cluster: bool) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["ACK", "disconnect", "time limit"])
-def test_many_letters_take_turns(cause: str) -> None:
+def test_many_letters_yield(cause: str) -> None:
     with MailboxWithUsers() as office:
         eve, fetch = (
             office.eve,
@@ -88,7 +88,7 @@ def test_many_letters_take_turns(cause: str) -> None:
         )
         eve.send_run("box", [(b"", b"x")] * 1000)
         ids = [each["msg_id"] for each in eve.command("MSG.FETCH.box", fetch)["messages"]]
-        with office.short_turns():
+        with office.short_iterations():
             if cause == "disconnect":
                 eve.close()
                 office.eve.command("MSG.FETCH.box", fetch)

@@ -111,12 +111,12 @@ class Workload:
                 address, exist_ok=True, retention="forever", **settings
             )
 
-    async def turns(self, interval_s: float) -> AsyncIterator[int]:
+    async def ticks(self, interval_s: float) -> AsyncIterator[int]:
         """Counts until the round ends, with a pause after each turn."""
-        for turn in count():
+        for tick in count():
             if self.context.ending.is_set():
                 return
-            yield turn
+            yield tick
             ending = asyncio.ensure_future(self.context.ending.wait())
             try:
                 await asyncio.wait([ending], timeout=interval_s / self.context.load)
@@ -125,7 +125,7 @@ class Workload:
 
     async def produce(self, ledger: Ledger, interval_s: float, send: Send) -> None:
         """One operation after the other. Each one is repeated until it is confirmed."""
-        async for _ in self.turns(interval_s):
+        async for _ in self.ticks(interval_s):
             number, begin_s = next(ledger.numbers), now()
             reply = await self.history.insist(
                 ledger.operation, partial(send, number, f"id{number}")

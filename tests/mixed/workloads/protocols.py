@@ -125,7 +125,7 @@ class Kafka(Workload):
         }
         producer = confluent_kafka.Producer(options)
         try:
-            async for _ in self.turns(0.4):  # during a fault, several batches are on their way
+            async for _ in self.ticks(0.4):  # during a fault, several batches are on their way
                 number = next(self._produced.numbers)
                 for _ in range(1 + self.context.is_sabotaged):
                     producer.produce(

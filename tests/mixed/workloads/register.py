@@ -167,10 +167,10 @@ class Register(Workload):
         return revision
 
     async def _write(self, connection: Any) -> None:
-        async for turn in self.turns(0.4):
+        async for tick in self.ticks(0.4):
             await self.history.insist(
                 self._written.operation,
-                partial(self._compare_and_set, connection, is_direct=turn % 2 == 0),
+                partial(self._compare_and_set, connection, is_direct=tick % 2 == 0),
             )
 
     async def _compare_and_set(self, connection: Any, *, is_direct: bool) -> None:
@@ -199,13 +199,13 @@ class Register(Workload):
         self.confirm(self._written, number, write.begin_s, write.revision or expected)
 
     async def _read_from(self, broker: int) -> None:
-        connection, turns = None, count()
+        connection, ticks = None, count()
 
         async def read(connection: Any) -> None:
             with suppress(*FAILURES):
-                await self._read(connection, is_direct=next(turns) % 2 == 0, timeout_s=LATE_REPLY_S)
+                await self._read(connection, is_direct=next(ticks) % 2 == 0, timeout_s=LATE_REPLY_S)
 
-        async for _ in self.turns(0.6):
+        async for _ in self.ticks(0.6):
             if connection is not None and connection.is_connected:
                 self.clients.spawn(read(connection))
             elif self.cluster.brokers[BROKERS[broker]].running:

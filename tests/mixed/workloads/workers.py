@@ -253,7 +253,7 @@ class Call:
     end_s: float = math.inf
 
 
-def check_turns(verdict: Verdict, subject: str, calls: list[Call]) -> None:
+def check_key_limits(verdict: Verdict, subject: str, calls: list[Call]) -> None:
     """A message of a key begins only when the one before it is acknowledged. `calls` are in the order of their beginnings.
 
     A worker that has lost its lease does not know that at once. So its call can overlap with later ones of another worker.
@@ -328,4 +328,4 @@ class FairKeys(Workload):
             self._input, expected, [call.number for calls in self._calls for call in calls]
         )
         for calls in self._calls:
-            check_turns(verdict, self._input, calls)
+            check_key_limits(verdict, self._input, calls)

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from mq9.nats.frames import Publish
-from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
+from mq9.testing.work import ITERATION_CALLS_MAX, WorkCounter
 from tests.protocols.jetstream.clients import JsClient
 
 CONFIG = {"subjects": ["s.>"], "allow_direct": True, "allow_rollup_hdrs": True}
@@ -56,7 +56,7 @@ def state(js: JsClient, name: str = "S") -> tuple[int, int, dict[str, int]]:
 
 
 @contextmanager
-def short_turns(js: JsClient, calls_max: int = TURN_CALLS_MAX) -> Iterator[None]:
+def short_iterations(js: JsClient, calls_max: int = ITERATION_CALLS_MAX) -> Iterator[None]:
     """Assert that no turn of the event loop does too much work during the block."""
     with WorkCounter(js.broker.loop) as work:
         yield

@@ -11,7 +11,7 @@ import pytest
 
 from broker_node.protocols.jetstream.consumers.changes import FEW_CONSUMERS
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
-from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
+from mq9.testing.work import ITERATION_CALLS_MAX, WorkCounter
 from tests.mailbox.unreliable import OneBroker
 from tests.protocols.jetstream.brokers import Brokers
 from tests.protocols.jetstream.clients import JsClient, Message
@@ -164,7 +164,7 @@ class Model:
         for step in self.random.choices(list(steps), list(steps.values()), k=300):
             with WorkCounter(self.js.broker.loop) as work:
                 step()
-            assert work.most <= TURN_CALLS_MAX
+            assert work.most <= ITERATION_CALLS_MAX
             self.check()
 
 

@@ -23,7 +23,7 @@ from tests.protocols.jetstream.consuming import (
 )
 
 
-def test_requests_take_turns_until_they_expire(js: JsClient) -> None:
+def test_requests_alternate_until_they_expire(js: JsClient) -> None:
     make_stream(js)
     create(js)
     first, second = (

@@ -16,7 +16,7 @@ from broker_node.storage.verify import verify_directory
 from mq9.common.config.features import PURGED_RANGES
 from mq9.common.config.limits import STREAM_REMOVED_ROWS, STREAM_STEP_ROWS
 from mq9.testing.broker import InProcessBroker
-from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
+from mq9.testing.work import ITERATION_CALLS_MAX, WorkCounter
 from tests.protocols.jetstream.brokers import Brokers
 from tests.protocols.jetstream.clients import JsClient
 from tests.protocols.jetstream.stream_model import SUBJECTS, Run
@@ -153,7 +153,7 @@ def test_hidden_rows_pass_verify_and_are_deleted_after_a_restart(tmp_path: Path)
     with WorkCounter(js.broker.loop) as work:
         js.api("STREAM.PURGE.S", {"seq": 2201})
     before = state(js)
-    assert (before[2], work.most <= TURN_CALLS_MAX) == (
+    assert (before[2], work.most <= ITERATION_CALLS_MAX) == (
         {f"s.{number % 2500}": 1 for number in range(2200, 4400)},
         True,
     )
@@ -163,7 +163,7 @@ def test_hidden_rows_pass_verify_and_are_deleted_after_a_restart(tmp_path: Path)
     assert (state(js), rows(js.broker, Table.MESSAGE)) == (before, 4200)
     with WorkCounter(js.broker.loop) as work:
         js.broker.advance(3)
-    assert (state(js), rows(js.broker, Table.SUBJECT), work.most <= TURN_CALLS_MAX) == (
+    assert (state(js), rows(js.broker, Table.SUBJECT), work.most <= ITERATION_CALLS_MAX) == (
         before,
         4401,
         True,

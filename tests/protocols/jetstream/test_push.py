@@ -84,9 +84,9 @@ def test_pending_is_exact_while_keys_are_replaced(js: JsClient) -> None:
     make_stream(js, " ".join(f"k{number}" for number in range(2500)), max_msgs_per_subject=1)
     config = {**ORDERED, "deliver_policy": "last_per_subject", "filter_subject": "s.*"}
     reply = js.begin("$JS.API.CONSUMER.CREATE.S.C", {"stream_name": "S", "config": config})
-    for turn in range(10):
-        js.post(f"s.k{turn}", b"new")
-        js.post(f"s.k{999 - turn}", b"new")
+    for step in range(10):
+        js.post(f"s.k{step}", b"new")
+        js.post(f"s.k{999 - step}", b"new")
         js.broker.loop.turn()
     js.broker.loop.run()
     got = js.listen("out")

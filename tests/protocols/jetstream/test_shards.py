@@ -9,7 +9,7 @@ import pytest
 
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.streams import Streams
-from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
+from mq9.testing.work import ITERATION_CALLS_MAX, WorkCounter
 from tests.cluster.shard_layouts import ALL
 from tests.protocols.jetstream.brokers import WATCH, Brokers, Moves, apart, body
 from tests.protocols.jetstream.consuming import SECOND, ack, numbers, seqs, statuses
@@ -149,7 +149,7 @@ def test_a_request_loads_its_stream(cluster: Moves) -> None:
 
 
 @pytest.mark.slow
-def test_a_shard_with_many_streams_moves_in_short_turns(cluster: Moves) -> None:
+def test_a_shard_with_many_streams_moves_in_short_iterations(cluster: Moves) -> None:
     js, names = cluster.clients["a"], [f"T{number}" for number in range(600)]
     cluster.reshape({ALL: "a"})
     for name in names:
@@ -157,5 +157,5 @@ def test_a_shard_with_many_streams_moves_in_short_turns(cluster: Moves) -> None:
         js.api(f"CONSUMER.CREATE.{name}.C", {"stream_name": name, "config": {"durable_name": "C"}})
     with WorkCounter(cluster.loop) as work:
         cluster.reshape({ALL: "c"})
-    assert work.most <= 2 * TURN_CALLS_MAX, "the old and the new leader share this loop"
+    assert work.most <= 2 * ITERATION_CALLS_MAX, "the old and the new leader share this loop"
     assert js.api("INFO")["consumers"] == len(names)

@@ -27,7 +27,7 @@ from tests.policy.samples import CARD
 from tests.protocols.jetstream.brokers import Brokers
 from tests.protocols.jetstream.clients import JsClient
 from tests.protocols.jetstream.later_situations import user
-from tests.protocols.jetstream.streams import create, put, short_turns, stored
+from tests.protocols.jetstream.streams import create, put, short_iterations, stored
 from tests.support.later import BrokersWithUsers, open_scene
 
 SMALL = {"chunk_size": 1024, "window_size": 1024}
@@ -277,8 +277,8 @@ def test_restore_needs_the_rights_for_its_content(scene: BrokersWithUsers) -> No
 
 
 @pytest.mark.slow
-def test_both_take_turns(js: JsClient) -> None:
+def test_both_yield(js: JsClient) -> None:
     archive = archive_of(*map(message, range(1, 6001)))
-    with short_turns(js):
+    with short_iterations(js):
         assert restore(js, archive)["state"]["messages"] == 6000
         assert len(Backup(js).finish()) > 6000

@@ -193,7 +193,7 @@ def test_large_removals_are_complete_before_their_reply(js: JsClient) -> None:
     assert rows(js, Table.SUBJECT) == rows(js, Table.MESSAGE) == 0
 
 
-def test_purges_take_turns_and_spare_later_messages(js: JsClient) -> None:
+def test_purges_yield_and_spare_later_messages(js: JsClient) -> None:
     create(js, allow_rollup_hdrs=True)
     fill(js, 2)
     purges = [

@@ -45,7 +45,7 @@ class RoundRobin(Proxy):
 
     def __init__(self) -> None:
         super().__init__(0)
-        self._turns = count()
+        self._attempts = count()
 
     @property
     def address(self) -> str:
@@ -53,5 +53,7 @@ class RoundRobin(Proxy):
 
     async def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         brokers = self.cluster.running
-        self._port = int(brokers[next(self._turns) % len(brokers)].kafka_address.rpartition(":")[2])
+        self._port = int(
+            brokers[next(self._attempts) % len(brokers)].kafka_address.rpartition(":")[2]
+        )
         await super()._accepted(reader, writer)

@@ -54,10 +54,10 @@ class Load:
         self._publishers: dict[Flow, Device] = {}
         self._subscribers: dict[Flow, Device] = {}
         for number, flow in enumerate(flows):
-            turn = [ports[(number + step) % len(ports)] for step in range(len(ports))]
+            rotated = [ports[(number + step) % len(ports)] for step in range(len(ports))]
             subscriber = Device(
                 f"to-{flow.name}",
-                *reversed(turn),
+                *reversed(rotated),
                 version=flow.version,
                 is_persistent=not flow.retain,
             )
@@ -68,7 +68,7 @@ class Load:
                 stack.enter_context(subscriber) if flow.is_online else subscriber
             )
             self._publishers[flow] = stack.enter_context(
-                Device(f"from-{flow.name}", *turn, version=flow.version, is_persistent=True)
+                Device(f"from-{flow.name}", *rotated, version=flow.version, is_persistent=True)
             )
 
     def begin(self, count: int) -> None:

@@ -17,7 +17,7 @@ from broker_node.protocols.mqtt.wire.packets import (
     UnsubAck,
 )
 from mq9.common.config.limits import MQTT_ORDER_WAIT_S
-from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
+from mq9.testing.work import ITERATION_CALLS_MAX, WorkCounter
 from tests.cluster.in_process_cluster import SLOTS, ClusterBroker
 from tests.protocols.mqtt.simulated import SimulatedDevice
 from tests.support.later import BrokersWithUsers, open_scene
@@ -105,7 +105,7 @@ def test_long_line_leaves_in_steps_and_has_a_limit(scene: BrokersWithUsers) -> N
     [first] = device.take()
     with WorkCounter(scene.host.loop) as work:
         device.ack(first)
-    assert work.most <= TURN_CALLS_MAX
+    assert work.most <= ITERATION_CALLS_MAX
     assert device.drain() == sent[1:]
     send(scene, *numbered(2))
     for _ in range(20):
@@ -201,18 +201,18 @@ def test_shared_messages_wait_only_if_all_members_are_offline(scene: BrokersWith
 
 
 @pytest.mark.parametrize(
-    "turns", [0, *(pytest.param(each, marks=pytest.mark.slow) for each in range(1, 8))]
+    "iterations", [0, *(pytest.param(each, marks=pytest.mark.slow) for each in range(1, 8))]
 )
 @pytest.mark.parametrize("is_closed", [True, False], ids=["closed", "taken over"])
 def test_interrupted_qos_2_arrives_once(
-    scene: BrokersWithUsers, turns: int, is_closed: bool
+    scene: BrokersWithUsers, iterations: int, is_closed: bool
 ) -> None:
     readers = [
         subscriber(scene, "sale", str(expiry_s), session_expiry_s=expiry_s) for expiry_s in (0, 60)
     ]
     till, sale = SimulatedDevice(scene.host, "till"), Publish("sale", b"x", 2, packet_id=1)
     till.conversation.on_publications([sale])
-    for _ in range(turns):
+    for _ in range(iterations):
         scene.host.loop.turn()
     if is_closed:
         till.close()

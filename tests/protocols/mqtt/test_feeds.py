@@ -139,7 +139,7 @@ def test_a_critical_message_waits_only_for_the_window(site: FeedCluster) -> None
     assert payloads(device.take()) == [b"stop"]
 
 
-def test_mailboxes_with_the_same_priority_take_turns(site: FeedCluster) -> None:
+def test_mailboxes_with_the_same_priority_alternate(site: FeedCluster) -> None:
     first, second = site.fill(site.box, 30), site.fill(site.other, 3)
     received = site.device(f"$mq9/{site.box}", f"$mq9/{site.other}", receive_maximum=1).drain()
     assert sorted(received) == sorted(first + second)

@@ -22,9 +22,9 @@ def site(caplog: pytest.LogCaptureFixture) -> Iterator[ClusterWithDevice]:
     assert [record.message for record in caplog.get_records("call") if record.exc_info] == []
 
 
-@pytest.mark.parametrize("turns", range(1, 4))
+@pytest.mark.parametrize("iterations", range(1, 4))
 def test_message_that_arrives_just_before_a_fetch_waits(
-    site: ClusterWithDevice, turns: int
+    site: ClusterWithDevice, iterations: int
 ) -> None:
     """The broker of the device leads the mailbox, so such a FETCH has its reply at once."""
     agent, box = site["b"].client(), site.address_at("b")
@@ -32,7 +32,7 @@ def test_message_that_arrives_just_before_a_fetch_waits(
     site.device.subscribe(f"$mq9/{box}")
     for payload in (b"1", b"2"):
         agent.publish(f"MSG.SEND.{box}", payload)
-        for _ in range(turns):
+        for _ in range(iterations):
             site.loop.turn()
     assert site.device.drain() == [b"1", b"2"]
 
@@ -66,14 +66,14 @@ def test_fetch_of_a_closed_connection_is_not_repeated(site: ClusterWithDevice) -
     assert site.receive() == [1, 2, 3, 4]
 
 
-@pytest.mark.parametrize("turns", range(8))
+@pytest.mark.parametrize("iterations", range(8))
 def test_fetch_in_a_closed_partition_ends_with_its_client(
-    site: ClusterWithDevice, turns: int
+    site: ClusterWithDevice, iterations: int
 ) -> None:
     """The broker of the device loses the slot while a FETCH waits for a commit. The connection ends before the commit does."""
     slot, leader = site.slot_of_queue, site["a"]
     site.connect("a")
-    for _ in range(turns):
+    for _ in range(iterations):
         site.publish()
         site.loop.turn()
     leader.router.partitions_here.close(slot)

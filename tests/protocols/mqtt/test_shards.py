@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
-from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
+from mq9.testing.work import ITERATION_CALLS_MAX, WorkCounter
 from tests.cluster.shard_layouts import ALL
 from tests.protocols.jetstream.brokers import apart
 from tests.protocols.mqtt.clusters import ClusterWithDevice
@@ -60,13 +60,13 @@ def test_sessions_wills_and_retained_messages_move(site: ClusterWithDevice) -> N
 
 
 @pytest.mark.slow
-def test_a_shard_with_many_filters_moves_in_short_turns(site: ClusterWithDevice) -> None:
+def test_a_shard_with_many_filters_moves_in_short_iterations(site: ClusterWithDevice) -> None:
     site.reshape({ALL: "a"})
     for number in range(200):
         offline(site["a"], f"device{number}", *(f"to/{number}/{each}" for each in range(40)))
     with WorkCounter(site.loop) as work:
         site.reshape({ALL: "c"})
         site.advance(1)
-    assert work.most <= TURN_CALLS_MAX
+    assert work.most <= ITERATION_CALLS_MAX
     assert clean(site["b"]).publish(packet("to/199/39")) == [None]
     assert Device(site["b"], "device199").payloads() == [b"x"]

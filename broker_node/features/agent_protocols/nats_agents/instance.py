@@ -34,7 +34,7 @@ _DRAIN_S: Final = 2  # A service that stops can still finish its replies.
 _TOKENS: Final = 5  # of agents.VERB.AGENT.OWNER.NAME
 _FINAL_CODES: Final = ("400", "401", "403", "404")  # The same prompt would fail again.
 _CHUNK_BYTES: Final = 200  # what a waiting chunk needs beside its payload
-_CHUNKS_PER_TURN: Final = 100
+_CHUNKS_PER_SLICE: Final = 100
 
 _Replies = CoroutineQueue[Publish | Failure]  # to one prompt
 
@@ -228,7 +228,7 @@ class Instance(Worker):
                 text += content.text.encode()
                 attachments += content.attachments or ()
                 unsent.append(content.text)
-            if chunk.type == "query" or not replies.items or len(unsent) == _CHUNKS_PER_TURN:
+            if chunk.type == "query" or not replies.items or len(unsent) == _CHUNKS_PER_SLICE:
                 await attempt.output(*unsent)
                 unsent.clear()
             if chunk.type == "query" and content.reply_subject:

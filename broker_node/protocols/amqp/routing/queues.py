@@ -373,10 +373,10 @@ class Queues(PartitionPart):
             self._add_consumer(declared, ask, request.account.name if request.author else "")
         is_active = True
         if ask.consumer > 0 and declared.get("x-single-active-consumer"):
-            turn = (ask.connection, ask.consumer)
-            if turn not in declared.turns:
-                declared.turns.append(turn)
-            is_active = declared.turns[0] == turn
+            candidate = (ask.connection, ask.consumer)
+            if candidate not in declared.turns:
+                declared.turns.append(candidate)
+            is_active = declared.turns[0] == candidate
         self._save(mailbox, declared)
         is_quorum = declared.get("x-queue-type") == "quorum"
         opened = Opened(
@@ -419,8 +419,8 @@ class Queues(PartitionPart):
         if mailbox is None:
             return
         declared = declared_in(mailbox.definition)
-        turn = (ask.connection, ask.consumer)
-        declared.turns = [each for each in declared.turns if each != turn]
+        candidate = (ask.connection, ask.consumer)
+        declared.turns = [each for each in declared.turns if each != candidate]
         if ask.connection in declared.consumers and ask.consumers:
             declared.consumers[ask.connection] = ask.consumers
         else:

@@ -230,7 +230,7 @@ def _purge(request: Request, call: ParsedSubject) -> None:
     last = stream.mailbox.last_id
     until = min(asked.seq - 1, last) if asked.seq else last
     purge = Purge(filter_of(asked.filter), until, asked.keep)
-    stream.trimmer.run_in_turn(
+    stream.trimmer.run_queued(
         stream.trimmer.purge(purge),
         partial(finish, request, lambda: {"success": True, "purged": purge.purged}),
     )

@@ -382,7 +382,7 @@ class Consumer:
         """Schedule a step of the consumer, because something has changed."""
         if not self._is_awake and not self.is_closed:
             self._is_awake = True
-            self.owner.turns.add(self)
+            self.owner.scheduler.add(self)
 
     def _run_at(self, time_s: float) -> None:
         """Make sure that a step runs no later than at this time."""
@@ -402,7 +402,7 @@ class Consumer:
         self._timer_s = inf
         self.wake()
 
-    def on_turn(self) -> int:
+    def on_slice(self) -> int:
         """Run the step that `wake` has requested, and return the amount of work."""
         self._is_awake = False
         return 0 if self.is_closed else self.run()
@@ -527,8 +527,8 @@ class Consumer:
         for step in range(_STEP_MESSAGES - count):
             if not sender.is_wanted:
                 return inf
-            is_turn_over = size >= _STEP_BYTES or (step > 0 and self.now_s() >= now_s + STEP_S)
-            if is_turn_over:
+            is_slice_over = size >= _STEP_BYTES or (step > 0 and self.now_s() >= now_s + STEP_S)
+            if is_slice_over:
                 break
             if unacked.due.count:
                 seq = unacked.due.first()

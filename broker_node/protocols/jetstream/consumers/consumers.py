@@ -86,7 +86,7 @@ class Consumers:
         parts = stream.partition.parts
         if ConsumerScheduler not in parts:
             parts.add(ConsumerScheduler(stream.partition))
-        self.turns = parts[ConsumerScheduler]
+        self.scheduler = parts[ConsumerScheduler]
         # Each consumer takes one place of its account in the broker, and one in the stream.
         self._broker_places = stream.host.consumer_places
         self._stream_places = Shares(STREAM_CONSUMERS_MAX)

@@ -122,7 +122,9 @@ class Outlet:
         is_sent = not to.startswith(INBOX_PREFIX) and self.streams.send(message)
         if self.others is None:
             return self.deliver(message, match.plain, match.queues) or is_sent
-        here = [members for members in match.queues if self._is_turn_here(self.others, to, members)]
+        here = [
+            members for members in match.queues if self._is_chosen_here(self.others, to, members)
+        ]
         is_sent |= self.others.send(message, [members[0].queue for members in here])
         return self.deliver(message, match.plain, here) or is_sent
 
@@ -200,7 +202,7 @@ class Outlet:
             match = self._matches[to] = self._sublist.select(to, lambda sub: _may_get(sub, to))
         return match
 
-    def _is_turn_here(
+    def _is_chosen_here(
         self, others: OtherBrokers, to: bytes, members: tuple[Subscription, ...]
     ) -> bool:
         """Decide at random whether a member of a queue group on this broker gets the message.

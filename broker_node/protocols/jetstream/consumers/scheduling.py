@@ -11,7 +11,7 @@ from collections.abc import Generator
 from typing import TYPE_CHECKING, Final
 
 from broker_node.core import RUN_MAX
-from mq9.common.base.shares import TurnQueue
+from mq9.common.base.shares import RoundRobinQueue
 
 if TYPE_CHECKING:
     from broker_node.core import Partition
@@ -49,7 +49,7 @@ def finish(stream: Stream, steps: Work) -> None:
 
 def finish_later(stream: Stream, steps: Work) -> None:
     """Do work in turns with that of other streams. It continues after the stream has closed."""
-    stream.run_in_turns(as_scan(steps))
+    stream.run_in_slices(as_scan(steps))
 
 
 class ConsumerScheduler:
@@ -61,7 +61,7 @@ class ConsumerScheduler:
     def __init__(self, partition: Partition) -> None:
         self._timers = partition.timers
         self._now_s = partition.clock.monotonic_s
-        self._awake: TurnQueue[Consumer] = TurnQueue()
+        self._awake: RoundRobinQueue[Consumer] = RoundRobinQueue()
         self._has_timer = False
 
     def add(self, consumer: Consumer) -> None:
@@ -77,7 +77,7 @@ class ConsumerScheduler:
         try:
             for _ in range(len(self._awake)):
                 consumer = self._awake.take()
-                work += 1 + consumer.on_turn()
+                work += 1 + consumer.on_slice()
                 if work >= RUN_MAX or self._now_s() >= end_s:
                     break
         finally:

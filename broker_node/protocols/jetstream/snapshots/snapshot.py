@@ -145,9 +145,9 @@ class Snapshot(ArchiveTransfer):
     def _wake(self) -> None:
         if not self._is_awake:
             self._is_awake = True
-            self.stream.host.steps.run_later(self.account, self._on_turn)
+            self.stream.host.steps.run_later(self.account, self._on_slice)
 
-    def _on_turn(self) -> None:
+    def _on_slice(self) -> None:
         self._is_awake = False
         is_awaited = (
             self._outlet.has_subscriber(self._to)

@@ -204,7 +204,7 @@ def store(stream: Stream, message: StoredMessage, options: Options, done: Stored
             trimmer.end_purge(b"" if rollup == b"all" else subject)
         if needs_purge:
             purge = Purge(ALL if rollup == b"all" else Filter((subject,)), seq - 1)
-            trimmer.run_in_turn(trimmer.purge(purge), lambda failure: done(failure, seq))
+            trimmer.run_queued(trimmer.purge(purge), lambda failure: done(failure, seq))
         elif not is_within_limits:
             trimmer.run(trimmer.apply_limits(of_subjects=False), lambda failure: done(failure, seq))
         else:

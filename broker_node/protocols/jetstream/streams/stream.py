@@ -336,7 +336,7 @@ class Stream(StreamReader):
         """Let reference counting free a stream whose deletion is durable.
 
         From now on, its parts refer to it weakly. Their timers are cancelled, and their commits
-        have ended. Their other late work is in `run_step` or `run_in_turns`, or belongs to a
+        have ended. Their other late work is in `run_step` or `run_in_slices`, or belongs to a
         request or a consumer. Each of these keeps the stream alive.
         """
         weak: Stream = weakref.proxy(self)
@@ -353,12 +353,12 @@ class Stream(StreamReader):
     def _run_step(self, call: Callable[[], None]) -> None:
         call()
 
-    def run_in_turns(self, steps: Iterator[int]) -> None:
+    def run_in_slices(self, steps: Iterator[int]) -> None:
         """Run each step in a later turn, and stay alive until the last one."""
 
         def run_next() -> None:
             if next(steps, None) is not None:
-                self.run_in_turns(steps)
+                self.run_in_slices(steps)
 
         self.host.steps.run_later(self.account, run_next)
 

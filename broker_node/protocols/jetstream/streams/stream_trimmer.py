@@ -93,7 +93,7 @@ class Trimmer:
                 lambda problem: self._stream.run_step(partial(self._step, job, done, problem))
             )
 
-    def run_in_turn(self, job: Job, done: Done) -> None:
+    def run_queued(self, job: Job, done: Done) -> None:
         """Run a job that may read the whole stream, after the earlier jobs of this kind.
 
         Many such jobs at once would delay all other clients.

@@ -430,7 +430,7 @@ class Streams(PartitionPart):
             if new.retention != old.retention and not stream.is_closed:
                 stream.consumers.search_unneeded()
             job = stream.trimmer.apply_limits(of_subjects=lowers_subject_limit)
-            self.host.steps.run(stream.account, partial(stream.trimmer.run_in_turn, job, done))
+            self.host.steps.run(stream.account, partial(stream.trimmer.run_queued, job, done))
 
         stream.configure(new, author, on_durable)
 

@@ -122,7 +122,7 @@ class SessionBrokers:
         self._on_current: list[Done] = []
         self._is_watching = False
         self._silent_since_s: dict[Process, float] = {}
-        on_read: Callable[..., None] = partial(self._in_turn, self._on_read)
+        on_read: Callable[..., None] = partial(self._run_as_step, self._on_read)
         self.handlers = {
             REQUEST: self._on_request,
             TELL: self._on_tell,
@@ -190,7 +190,7 @@ class SessionBrokers:
             lambda failure, result: done(failure, _encode(result)),
         )
         if isinstance(request, Store):  # the batches of all slots can arrive together
-            self._sessions.turns.run_later("", run)
+            self._sessions.steps.run_later("", run)
         else:
             run()
 
@@ -374,15 +374,15 @@ class SessionBrokers:
         elif not self.is_closed:
             self._readings[slot] = _Reading()
             body = _encode((self.node, self._directory.slot(slot).version))
-            on_replied = partial(self._in_turn, self._on_filters, slot)
+            on_replied = partial(self._run_as_step, self._on_filters, slot)
             self._ask(slot, READ, body, on_replied, self._now_s() + MQTT_LEADER_WAIT_S)
 
-    def _in_turn(self, call: Callable[..., None], *args: object) -> None:
+    def _run_as_step(self, call: Callable[..., None], *args: object) -> None:
         """Run a call in turns with other work.
 
         The requests for all slots of a shard arrive together, and so do their replies.
         """
-        self._host.turns.run("", partial(call, *args))
+        self._host.steps.run("", partial(call, *args))
 
     def _on_read(self, slot: int, body: bytes, done: _EncodedReplied) -> None:
         node, version = _read_requests.decode(body)

@@ -147,7 +147,7 @@ class CopySender:
         """
         self.waiting_bytes = 0
         self._host = host
-        self._turns = host.turns
+        self._steps = host.steps
         self._slowed = slowed
         self._groups_of = groups_of
         self._work: dict[int, int] = {}  # the sum of `work_bytes`, by client
@@ -226,11 +226,11 @@ class CopySender:
         `served` names the other groups. Their connected members queue the message themselves.
         """
         # A repeated publication with QoS 2 must select the same member.
-        turn = crc32(publication.once_id or b"%d" % next(self._numbers))
+        choice = crc32(publication.once_id or b"%d" % next(self._numbers))
         ways: list[Way] = []
         for name, members in targets.groups.items():
             if name not in served:
-                member = members[turn % len(members)]
+                member = members[choice % len(members)]
                 qos = min(member.entry.qos, publication.qos)
                 ways.append((member.slot, [(member.entry.address, qos)], member.entry.pattern))
         if served:
@@ -279,7 +279,7 @@ class CopySender:
         for slot, queues, pattern in fanout.ways:
             if slot not in self._lanes:
                 self._lanes[slot] = defaultdict(deque)
-                self._turns.run_later(account, partial(self._send, slot))
+                self._steps.run_later(account, partial(self._send, slot))
             self._lanes[slot][account].append(_Part(fanout, queues, pattern))
 
     def _count_bytes(self, fanout: _Fanout, size_bytes: int, more_work_bytes: int) -> None:
@@ -315,7 +315,7 @@ class CopySender:
             lane.clear()
             self._open_fanout = None
         if lane:
-            self._turns.run_later(next(iter(lane)), partial(self._send, slot))
+            self._steps.run_later(next(iter(lane)), partial(self._send, slot))
         else:
             del self._lanes[slot]
         for part in parts:

@@ -81,7 +81,7 @@ class SessionHost:
     """The state and the callbacks that the sessions of all slots of one broker share."""
 
     clock: Clock
-    turns: MqttSteps
+    steps: MqttSteps
     publish_will: Callable[[Will, bytes, Done], None]  # also gets the address of its session
     # Removes the consumer groups of an ended session from the mailboxes that its patterns name.
     remove_groups: Callable[[bytes, Iterable[str]], None]

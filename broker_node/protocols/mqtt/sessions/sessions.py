@@ -117,10 +117,10 @@ class MqttSessions:
     has_replies = False  # for `Sink`
 
     def __init__(self, broker: Broker) -> None:
-        self.turns = broker.parts.add(MqttSteps(broker.clock, broker.hooks))
+        self.steps = broker.parts.add(MqttSteps(broker.clock, broker.hooks))
         self.host = SessionHost(
             broker.clock,
-            self.turns,
+            self.steps,
             self._publish_will,
             partial(remove_groups, broker),
             self._on_taken,
@@ -265,7 +265,7 @@ class MqttSessions:
         def on_replied(failure: Mq9Error | None, _: Result) -> None:
             if failure is None:
                 for change in self._unsaved_ends.pop(slot)[1:]:
-                    self.turns.run_later("", partial(self.send, change, ignore_result))
+                    self.steps.run_later("", partial(self.send, change, ignore_result))
             elif not self.broker.is_closed:
                 self.broker.hooks.call_later(pause_s, partial(self._probe, slot, longer(pause_s)))
 

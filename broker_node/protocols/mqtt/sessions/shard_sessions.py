@@ -49,7 +49,7 @@ class ShardSessions(PartitionPart):
         for amount in self._loading:
             budget -= amount
             if budget <= 0:
-                self._host.turns.run_later("", self._load_later)
+                self._host.steps.run_later("", self._load_later)
                 return
 
     def _load_later(self) -> None:
@@ -58,7 +58,7 @@ class ShardSessions(PartitionPart):
                 self._load(_LOAD_WORK)
         except StorageError as failure:
             self._partition.on_corruption(failure)
-            self._host.turns.run_later("", self._load_later)  # the next slots may be intact
+            self._host.steps.run_later("", self._load_later)  # the next slots may be intact
 
     def _sessions_of(self, address: bytes) -> SlotSessions:
         return self._slots[self._host.brokers.slot_of(address)]

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from broker_node.protocols.jetstream.streams.config import timestamp
-from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
+from mq9.testing.work import ITERATION_CALLS_MAX, WorkCounter
 from tests.protocols.jetstream.clients import JsClient, Message
 from tests.protocols.jetstream.consumers.conftest import StreamBrokers
 from tests.protocols.jetstream.consuming import (
@@ -158,7 +158,7 @@ def test_unknown_fields_are_refused(js: JsClient) -> None:
 
 
 @pytest.mark.slow
-def test_many_messages_change_in_short_turns(js: JsClient) -> None:
+def test_many_messages_change_in_short_iterations(js: JsClient) -> None:
     make_stream(js, "a " * 6000)
     create(js, max_ack_pending=-1)
     got = pull(js, batch=12_000)
@@ -169,4 +169,4 @@ def test_many_messages_change_in_short_turns(js: JsClient) -> None:
         js.broker.advance(31)
         js.api("STREAM.UPDATE.S", {"subjects": ["s.>"], "max_msgs": 1})
     assert (len(got), len(events), info(js)["num_ack_pending"]) == (6000, 5999, 1)
-    assert work.most <= TURN_CALLS_MAX
+    assert work.most <= ITERATION_CALLS_MAX

@@ -100,7 +100,7 @@ def test_mailbox_is_removed_during_a_disconnect(broker: InProcessBroker) -> None
 
 @pytest.mark.parametrize("addresses", [("box",), ("box", "other")])
 @pytest.mark.parametrize("is_closed_at_once", [False, True])
-def test_burst_continues_in_later_turns(
+def test_burst_continues_in_later_slices(
     broker: InProcessBroker, addresses: tuple[str, ...], is_closed_at_once: bool
 ) -> None:
     broker.client().command("MAILBOX.CREATE", {"name": "other"})

@@ -13,7 +13,7 @@ from broker_node.protocols.mqtt.wire.topics import matches
 from broker_node.pubsub.publisher import PublishOptions
 from mq9.nats.frames import Publish as Message
 from mq9.testing.broker import InProcessBroker
-from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
+from mq9.testing.work import ITERATION_CALLS_MAX, WorkCounter
 from tests.cluster.in_process_cluster import SLOTS, ClusterBroker
 from tests.protocols.mqtt.devices import Device, client_of, offline, will_of
 from tests.protocols.mqtt.raw import Dial
@@ -44,7 +44,7 @@ def test_many_copies_delay_only_their_publisher(scene: BrokersWithUsers) -> None
         terms = PublishOptions(lambda _: seen.append(_stats(scene)["copies"]))
         publisher.publish(other.client, Message(b"one", b"", b"", b""), True, terms)
         host.loop.run()
-    assert work.most <= TURN_CALLS_MAX
+    assert work.most <= ITERATION_CALLS_MAX
     assert seen[0] < _stats(scene)["copies"] == 15_001
     assert Device(host, "299").payloads() == [b"%d" % number for number in range(50)]
 
@@ -71,7 +71,7 @@ def test_wills_and_expiry_of_many_sessions(scene: BrokersWithUsers) -> None:
         device.close(keeps_will=True)
     with WorkCounter(scene.host.loop) as work:
         scene.host.advance(3)
-    assert work.most <= TURN_CALLS_MAX
+    assert work.most <= ITERATION_CALLS_MAX
     assert (_stats(scene)["wills"], _stats(scene)["stored"]) == (500, 0)
 
 
@@ -87,7 +87,7 @@ def test_sessions_of_a_slot_load_in_steps(scene: BrokersWithUsers) -> None:
         for slot in range(SLOTS):
             host.cluster.elect(slot, "a")
         host.advance(1)
-    assert work.most <= TURN_CALLS_MAX
+    assert work.most <= ITERATION_CALLS_MAX
     device = Device(host, "edge")
     assert (len(device.session.filters), device.payloads()) == (8000, [b"x"])
 
@@ -101,7 +101,7 @@ def test_session_with_many_filters(scene: BrokersWithUsers) -> None:
         device.unsubscribe(*patterns[:50])
         assert (_stats(scene)["filters"], len(scene.host.broker.core.sublist)) == (250, 500)
         assert SimulatedDevice(scene.host, is_clean=True).packets
-    assert work.most <= TURN_CALLS_MAX
+    assert work.most <= ITERATION_CALLS_MAX
     assert (
         _stats(scene)["filters"],
         _stats(scene)["stored"],
@@ -117,7 +117,7 @@ def test_session_that_has_begun_to_end_is_not_continued(scene: BrokersWithUsers)
     assert (session.has_existed, session.filters, _stats(scene)["filters"]) == (False, {}, 0)
 
 
-def test_no_local_holds_in_a_later_turn(scene: BrokersWithUsers) -> None:
+def test_no_local_holds_in_a_later_iteration(scene: BrokersWithUsers) -> None:
     other, device = (
         SimulatedDevice(scene.host, name, session_expiry_s=0) for name in ("other", "own")
     )
@@ -153,7 +153,7 @@ def test_filters_get_exactly_their_retained_messages(scene: BrokersWithUsers) ->
         patterns = sorted({"/".join(each) + rng.choice(["", "/#"]) for each in parts})
         with WorkCounter(scene.host.loop) as work:
             device.subscribe(*patterns, qos=0)
-        assert work.most <= TURN_CALLS_MAX
+        assert work.most <= ITERATION_CALLS_MAX
         expected = [topic for topic in topics for pattern in patterns if matches(pattern, topic)]
         assert sorted(each.topic for each in device.take()) == sorted(expected)
 
@@ -164,7 +164,7 @@ def test_filters_share_a_search_and_skip_branches(scene: BrokersWithUsers) -> No
     def calls(*patterns: str) -> int:
         with WorkCounter(scene.host.loop) as work:
             device.subscribe(*patterns)
-        assert work.most <= TURN_CALLS_MAX
+        assert work.most <= ITERATION_CALLS_MAX
         return work.total
 
     whole = calls("home/lamp/+/none")

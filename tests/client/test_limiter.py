@@ -10,7 +10,7 @@ from typing import cast
 import pytest
 from anyio.lowlevel import checkpoint
 
-from mq9.client.requests.turns import AT_ONCE, AT_ONCE_MIN, AT_ONCE_PER_LOOP, Turns
+from mq9.client.requests.limiter import AT_ONCE, AT_ONCE_MIN, AT_ONCE_PER_LOOP, RequestLimiter
 from mq9.client.transport.connection import Connection
 
 pytestmark = pytest.mark.anyio
@@ -19,13 +19,15 @@ pytestmark = pytest.mark.anyio
 class Requests:
     """The requests of one client. Each runs until `reply`."""
 
-    def __init__(self, count: int, turn_s: float, *, is_online: bool) -> None:
+    def __init__(self, count: int, permit_s: float, *, is_online: bool) -> None:
         self.running: list[asyncio.Event] = []
-        self._turns = Turns(cast("Connection", SimpleNamespace(is_online=is_online)), turn_s)
+        self._limiter = RequestLimiter(
+            cast("Connection", SimpleNamespace(is_online=is_online)), permit_s
+        )
         self.tasks = [asyncio.create_task(self._request()) for _ in range(count)]
 
     async def _request(self) -> None:
-        async with self._turns.take():
+        async with self._limiter.take():
             self.running.append(replied := asyncio.Event())
             await replied.wait()
 
@@ -38,8 +40,8 @@ class Program:
     def __init__(self) -> None:
         self.clients: list[Requests] = []
 
-    async def add(self, count: int, turn_s: float = 3600, *, is_online: bool = True) -> Requests:
-        self.clients.append(Requests(count, turn_s, is_online=is_online))
+    async def add(self, count: int, permit_s: float = 3600, *, is_online: bool = True) -> Requests:
+        self.clients.append(Requests(count, permit_s, is_online=is_online))
         await run_ready()
         return self.clients[-1]
 
@@ -89,5 +91,5 @@ async def test_canceled_request_takes_no_place(program: Program) -> None:
 async def test_slow_request_gives_up_its_place_only_while_connected(
     program: Program, is_online: bool, running: int
 ) -> None:
-    client = await program.add(AT_ONCE + 1, turn_s=0, is_online=is_online)
+    client = await program.add(AT_ONCE + 1, permit_s=0, is_online=is_online)
     assert len(client.running) == running

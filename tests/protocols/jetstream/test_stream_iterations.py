@@ -17,7 +17,7 @@ from mq9.common.config.limits import (
 from mq9.testing.work import ATOMIC_CALLS_MAX, WorkCounter
 from tests.protocols.jetstream.clients import JsClient
 from tests.protocols.jetstream.later_situations import user
-from tests.protocols.jetstream.streams import create, put, short_turns
+from tests.protocols.jetstream.streams import create, put, short_iterations
 from tests.support.later import open_scene
 
 pytestmark = pytest.mark.slow
@@ -39,9 +39,9 @@ def test_many_subjects_and_filters(boss: JsClient) -> None:
     filters = [{"src": f"o.*.{number}", "dest": "x"} for number in range(STREAM_SOURCES_MAX)]
     create(boss, "O", subjects=["o.>"])
     put(boss, *["o.x.127"] * 250)
-    with short_turns(boss, ATOMIC_CALLS_MAX):
+    with short_iterations(boss, ATOMIC_CALLS_MAX):
         create(boss, "S", subjects=subjects)
-    with short_turns(boss, ATOMIC_CALLS_MAX):
+    with short_iterations(boss, ATOMIC_CALLS_MAX):
         create(boss, "C", sources=[{"name": name, "subject_transforms": filters} for name in "OPQ"])
     assert messages(boss, "C") == 250
 
@@ -49,7 +49,7 @@ def test_many_subjects_and_filters(boss: JsClient) -> None:
 def test_a_large_directory(boss: JsClient) -> None:
     for number in range(6000):
         boss.broker.broker.parts[Directory].route(f"N{number}", (b"s.%d.a.b.c" % number,))
-    with short_turns(boss):
+    with short_iterations(boss):
         create(boss, "S", subjects=["s.*.*.*.d"])
         assert boss.api("STREAM.NAMES", {"subject": ">"})["total"] == 6001
 
@@ -63,7 +63,7 @@ def test_many_sources(boss: JsClient) -> None:
                 {"name": "O", "filter_subject": f"o.{each}"} for each in range(STREAM_SOURCES_MAX)
             ],
         )
-    with short_turns(boss):
+    with short_iterations(boss):
         create(boss, "O", subjects=["o.*"])
         put(boss, "o.1")
         create(boss, "ALL", sources=[{"name": f"C{name}"} for name in range(10)])
@@ -85,7 +85,7 @@ def test_many_streams_remove_old_messages(boss: JsClient) -> None:
     for name in "ABCDEF":
         create(boss, name, max_age=10**9)
         put(boss, *[name] * 900)
-    with short_turns(boss):
+    with short_iterations(boss):
         boss.broker.advance(2)
     assert boss.api("INFO")["storage"] == 0
 
@@ -107,7 +107,7 @@ def test_the_largest_batch_in_a_chain_of_streams(boss: JsClient) -> None:
         boss.post(f"a.{number}", b"", {"Nats-Batch-Id": "b", "Nats-Batch-Sequence": number})
     boss.broker.loop.run()
     # an atomic batch is staged in one turn, with the messages that it replaces
-    with short_turns(boss, ATOMIC_CALLS_MAX):
+    with short_iterations(boss, ATOMIC_CALLS_MAX):
         boss.put(
             "a.0",
             b"",
@@ -121,7 +121,7 @@ def test_the_largest_batch_in_a_chain_of_streams(boss: JsClient) -> None:
         boss.api("STREAM.INFO.b")["state"]["last_seq"]
         == DIRECT_SUBJECTS_MAX + STREAM_BATCH_MESSAGES_MAX
     )
-    with short_turns(boss, ATOMIC_CALLS_MAX):
+    with short_iterations(boss, ATOMIC_CALLS_MAX):
         replies = boss.request(
             "$JS.API.DIRECT.GET.b",
             {"multi_last": [f"b.{each}" for each in range(DIRECT_SUBJECTS_MAX)]},
@@ -139,7 +139,7 @@ def test_many_schedules_load_and_run_in_steps(js: JsClient) -> None:
     assert "error" not in js.put(
         "s.end", b"", {"Nats-Scheduler": "s.999", "Nats-Schedule-Next": "purge"}
     )
-    with short_turns(js):
+    with short_iterations(js):
         js.broker.advance(3)
     assert messages(js, "S") == 1000 + 999
 

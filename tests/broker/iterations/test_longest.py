@@ -16,14 +16,14 @@ import pytest
 from broker_node.installed import COMMANDS, EXTENSIONS
 from broker_node.monitor.http import PAGES
 from broker_node.storage.layout import ExpiryKind
-from mq9.testing.work import TURN_CALLS_MAX
-from tests.broker.turns.scene import Scene, Sizes
-from tests.broker.turns.situations import SITUATIONS
+from mq9.testing.work import ITERATION_CALLS_MAX
+from tests.broker.iterations.scene import Scene, Sizes
+from tests.broker.iterations.situations import SITUATIONS
 from tests.support.extensions import needs
 
 BROKER: Final = Path(__file__).parents[3] / "broker_node"
 _STARTS_JOB: Final = re.compile(r"\.call_later\(|timers\.at\(|scans\.run\(|create_task\(")
-_COUNTS_TURNS: Final = re.compile(r"with (WorkCounter|[\w.]*short_turns)\(")
+_COUNTS_ITERATIONS: Final = re.compile(r"with (WorkCounter|[\w.]*short_iterations)\(")
 
 # The files that set a timer or start a scan, and the name under which a situation counts that.
 JOBS: Final = {
@@ -61,10 +61,10 @@ JOBS: Final = {
 JOBS_OF_OTHER_TESTS: Final = {
     "access/stops.py": "tests/access/test_stops.py",
     "features/federation/": "tests/features/federation/test_access.py",
-    "features/webhooks/": "tests/features/webhooks/test_turns.py",
+    "features/webhooks/": "tests/features/webhooks/test_iterations.py",
     "mailbox/tasks/pressure.py": "tests/mailbox/tasks/test_eviction.py",
-    "protocols/jetstream/": "tests/protocols/jetstream/test_stream_turns.py",
-    "protocols/mqtt/": "tests/protocols/mqtt/test_turns.py",
+    "protocols/jetstream/": "tests/protocols/jetstream/test_stream_iterations.py",
+    "protocols/mqtt/": "tests/protocols/mqtt/test_iterations.py",
 }
 # Those that no test counts, and what limits their turns.
 UNCOUNTED_JOBS: Final = {
@@ -126,14 +126,14 @@ def test_each_background_job_has_a_decision() -> None:
     assert [path for path in with_jobs if not path.startswith(listed)] == []
     assert EXPIRY_JOBS.keys() == set(ExpiryKind)
     for test in JOBS_OF_OTHER_TESTS.values():
-        assert _COUNTS_TURNS.search((BROKER.parent / test).read_text()), test
+        assert _COUNTS_ITERATIONS.search((BROKER.parent / test).read_text()), test
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @needs("protocols.jetstream")
 @needs("features.webhooks")
-def test_no_command_page_or_job_has_a_long_turn(tmp_path: Path) -> None:
+def test_no_command_page_or_job_has_a_long_iteration(tmp_path: Path) -> None:
     longest: dict[str, float] = {}
     for situation, settings in SITUATIONS.items():
         directory = tmp_path / situation.__name__
@@ -148,4 +148,4 @@ def test_no_command_page_or_job_has_a_long_turn(tmp_path: Path) -> None:
     jobs = {*JOBS.values(), *filter(None, EXPIRY_JOBS.values())}
     pages = {*PAGES, *added_pages, *scene.handlers, "/metrics"}
     assert {*commands, *pages, *jobs} - longest.keys() == set()
-    assert {name: calls for name, calls in longest.items() if calls > TURN_CALLS_MAX} == {}
+    assert {name: calls for name, calls in longest.items() if calls > ITERATION_CALLS_MAX} == {}

@@ -15,7 +15,7 @@ from broker_node.protocols.jetstream.consumers.filter_tree import FilterTree
 from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.protocols.jetstream.streams.subjects import Filter
 from mq9.nats.subjects import matches, overlap
-from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
+from mq9.testing.work import ITERATION_CALLS_MAX, WorkCounter
 from tests.protocols.jetstream.clients import JsClient
 from tests.protocols.jetstream.consumers.conftest import StreamBrokers
 from tests.protocols.jetstream.consuming import (
@@ -44,11 +44,11 @@ LARGE = pytest.mark.parametrize(
 
 
 @contextmanager
-def short_turns(js: JsClient) -> Iterator[WorkCounter]:
+def short_iterations(js: JsClient) -> Iterator[WorkCounter]:
     with WorkCounter(js.broker.loop) as work:
         yield work
         js.broker.loop.run()
-    assert work.most <= TURN_CALLS_MAX
+    assert work.most <= ITERATION_CALLS_MAX
 
 
 def subjects(form: str, count: int) -> str:
@@ -85,25 +85,25 @@ def test_publication_does_not_pay_for_other_filters(world: StreamBrokers) -> Non
     make_stream(js)
     for count in (1, 256):
         for number in range(FEW_CONSUMERS + 1):
-            with short_turns(js):
+            with short_iterations(js):
                 assert "error" not in create(
                     js, f"c{number}", filter_subjects=subjects(f"s.*.{number}-{{}}", count).split()
                 )
-        with short_turns(js) as work:
+        with short_iterations(js) as work:
             publish(js, subjects("{}.0-0", 50))
         costs.append(work.total)
     assert costs[1] < 1.2 * costs[0]
     assert (info(js, "c0")["num_pending"], info(js, "c1")["num_pending"]) == (100, 0)
 
 
-@pytest.mark.parametrize("turns", range(5))
-def test_requests_during_a_round_miss_no_key(js: JsClient, turns: int) -> None:
+@pytest.mark.parametrize("iterations", range(5))
+def test_requests_during_a_round_miss_no_key(js: JsClient, iterations: int) -> None:
     make_stream(js, "a b", max_msgs_per_subject=1)
     for name in "CDEFG":
         create(js, name, filter_subject="s.*")
     confirmed = js.begin("s.a")
     js.post("s.c")
-    for _ in range(turns):
+    for _ in range(iterations):
         js.broker.loop.turn()
     expected = [2, 3, 4] if confirmed else [1, 2]
     described = js.begin("$JS.API.CONSUMER.INFO.S.D")
@@ -123,7 +123,7 @@ def test_different_filters_that_all_match(world: StreamBrokers, capacity: int) -
     shares = [each.broker.parts[StreamHost].consumer_items for each in world.brokers]
     for items in shares:
         items.add("$changes", SUBJECTS_MAX - capacity)
-    with short_turns(js):
+    with short_iterations(js):
         publish(js, subjects("a.a.a.a.a.a.a.{}", 50) + " unwanted")
     for items in shares:
         items.add("$changes", capacity - SUBJECTS_MAX)
@@ -153,7 +153,7 @@ def test_life_of_many_consumers(world: StreamBrokers, count: int) -> None:
             max_ack_pending=1,
             inactive_threshold=number % 2 * 100 * SECOND,
         )
-    with short_turns(js):
+    with short_iterations(js):
         publish(js, subjects("{}", 100))
         if len(world.brokers) > 1:
             world.reload()
@@ -188,14 +188,14 @@ def test_interest_stream_asks_only_matching_consumers(world: StreamBrokers) -> N
     for number in range(300):
         create(js, f"c{number}", filter_subject=f"s.{number}")
     publish(js, subjects("{}", 300) + " 299" * 300)
-    with short_turns(js):
+    with short_iterations(js):
         js.api("CONSUMER.DELETE.S.c0")
         assert ack(js, take(js, name="c1")[0])
     assert stored(js) == 598
 
 
 @LARGE
-def test_work_queue_compares_filters_in_turns(world: StreamBrokers) -> None:
+def test_work_queue_compares_filters_in_slices(world: StreamBrokers) -> None:
     js = world.js()
     make_stream(js, retention="workqueue")
     create(js, filter_subjects=subjects("s.{}.x", 256).split())
@@ -203,7 +203,7 @@ def test_work_queue_compares_filters_in_turns(world: StreamBrokers) -> None:
         "stream_name": "S",
         "config": {"ack_policy": "explicit", "filter_subjects": subjects("s.*.{}", 50).split()},
     }
-    with short_turns(js):
+    with short_iterations(js):
         replies = [world.js().begin("$JS.API.CONSUMER.CREATE.S", body) for _ in range(2)]
     assert sorted(b'"err_code":10100' in each[0].payload for each in replies) == [False, True]
 
@@ -215,7 +215,7 @@ def test_filtered_consumer_does_not_read_the_whole_history(world: StreamBrokers)
     for name in "CD":
         publish(js, subjects("{0}.new {0}.paid", 750))
         start = {"deliver_policy": "by_start_sequence", "opt_start_seq": stored(js) - 299}
-        with short_turns(js) as work:
+        with short_iterations(js) as work:
             assert create(js, name, filter_subject="s.*.paid", **start)["num_pending"] == 150
         costs.append(work.total)
     assert costs[1] < 1.2 * costs[0]
@@ -233,7 +233,7 @@ def test_many_requests_end_together(world: StreamBrokers, end: str) -> None:
             "$JS.API.CONSUMER.MSG.NEXT.S.C", {"expires": 9 * SECOND}, reply=f"_INBOX.own.{number}"
         )
         js.broker.loop.run()
-    with short_turns(js):
+    with short_iterations(js):
         if end == "deleted":
             js.api("CONSUMER.DELETE.S.C")
         elif end == "abandoned":
@@ -251,7 +251,7 @@ def test_large_ack_is_confirmed_when_it_is_durable(world: StreamBrokers) -> None
     got = js.listen("out")
     create(js, deliver_subject="out", ack_policy="all", max_ack_pending=-1)
     js.broker.advance(1)
-    with short_turns(js):
+    with short_iterations(js):
         confirmed = js.begin(got[-2].reply)
         while not confirmed:
             assert js.broker.loop.turn() or confirmed
@@ -267,7 +267,7 @@ def test_change_of_a_consumer_examines_only_its_own_messages(js: JsClient) -> No
         create(js, filter_subject="s.a")
         publish(js, "a a " + "b " * count)
         take(js, 1)
-        with short_turns(js) as work:
+        with short_iterations(js) as work:
             js.api("CONSUMER.RESET.S.C")
             take(js, 1)
             js.api("CONSUMER.DELETE.S.C")

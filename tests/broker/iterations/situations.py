@@ -21,7 +21,7 @@ from mq9.common.config.limits import (
 )
 from mq9.nats import replies
 from mq9.protocol.priority import NORMAL
-from tests.broker.turns.scene import PEER_KEY, Reply, Scene, request, take_replies
+from tests.broker.iterations.scene import PEER_KEY, Reply, Scene, request, take_replies
 from tests.features.federation.linked_sites import End, FederatedSite
 from tests.support.nats_in_process import NatsClient
 

@@ -34,7 +34,7 @@ from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import FAIR_KEYS_MAX, SCAN_ROWS, UNACKED_PER_GROUP_MAX
 
 # How many row keys are read at a time.
-_CHUNK: Final = internal_bound("mailbox.key_turns.chunk", 1024)
+_CHUNK: Final = internal_bound("mailbox.key_rotation.chunk", 1024)
 _KEYS_PER_ROW: Final = 3  # Examining this many row keys takes as long as reading one message.
 
 
@@ -51,7 +51,7 @@ class _KeyQueue:
         return self.after_id >= self.last_id and not self.returned
 
 
-class KeyTurns:
+class KeyRotation:
     """The round-robin order of the keys that have messages in one tier, for one group."""
 
     def __init__(self, mailbox: Mailbox, group: Group, tier: int) -> None:
@@ -104,10 +104,10 @@ class KeyTurns:
                 batch.rows_skipped += self._find_keys()
             elif not queues:
                 return
-            elif (delivery := self._take_turn(batch)) is not None:
+            elif (delivery := self._take_next(batch)) is not None:
                 yield delivery
 
-    def _take_turn(self, batch: FetchBatch) -> Delivery | None:
+    def _take_next(self, batch: FetchBatch) -> Delivery | None:
         """Return the next delivery of the first key, which then goes to the back of the line.
 
         Return None if the key has no message for now, or if the search for it must continue.

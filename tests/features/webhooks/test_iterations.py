@@ -14,7 +14,7 @@ MANY = 3000
 
 
 @pytest.mark.slow
-def test_many_are_loaded_called_and_stopped_in_turns() -> None:
+def test_many_are_loaded_called_and_stopped_in_slices() -> None:
     with MailboxWithUsers(is_cluster=True, webhook_networks=NETWORKS) as office:
         eve, sender, cluster = office.eve, RecordingSender(office.brokers), office.system
         sender.outcome = None
@@ -32,7 +32,7 @@ def test_many_are_loaded_called_and_stopped_in_turns() -> None:
         boss = office.boss
         # it runs before this webhook is loaded
         removal = boss.publish(f"WEBHOOK.REMOVE.{names[-1]}")
-        with office.short_turns():
+        with office.short_iterations():
             cluster.elect(0, office.host.node)
             cluster.advance(1)
             office.grant()

@@ -28,7 +28,7 @@ from tests.registry.broker import TIMEOUT_S, WordModel
 from tests.registry.conftest import MakeBroker
 
 CARDS = 2000
-TURN_CALLS_MAX = 25_000  # 5 ms. Each counted case needs more than twice as many in all.
+ITERATION_CALLS_MAX = 25_000  # 5 ms. Each counted case needs more than twice as many in all.
 NAMES = [f"agent{number}" for number in range(CARDS)]  # in the order of their registration
 BODY = b'{"description":"Sorts letters.","skills":[{"name":"stamp","description":"Stamps mail."}]}'
 TTL_S = 60
@@ -62,10 +62,10 @@ class Fleet:
     def ask(self, command: str, header: bytes = b"", **body: Any) -> dict[str, Any]:
         return self.reply(self.client.publish(f"AGENT.{command}", body, header))
 
-    def in_short_turns(self, action: Callable[[], Any]) -> Any:
+    def in_short_iterations(self, action: Callable[[], Any]) -> Any:
         with WorkCounter(self.loop) as work:
             result = action()
-        assert work.most <= TURN_CALLS_MAX < work.total / 2
+        assert work.most <= ITERATION_CALLS_MAX < work.total / 2
         return result
 
     def replace_card(self, name: str, tags: tuple[str, ...]) -> None:
@@ -89,9 +89,9 @@ def names(reply: dict[str, Any]) -> list[str]:
 
 
 @pytest.mark.slow
-def test_searches_take_short_turns(fleet: Fleet) -> None:
+def test_searches_take_short_iterations(fleet: Fleet) -> None:
     def ask(command: str = "DISCOVER", header: bytes = b"", **body: Any) -> dict[str, Any]:
-        return fleet.in_short_turns(lambda: fleet.ask(command, header, **body))
+        return fleet.in_short_iterations(lambda: fleet.ask(command, header, **body))
 
     newest = NAMES[::-1]
     assert names(ask(limit=1000)) == newest[:1000]
@@ -107,7 +107,7 @@ def test_searches_take_short_turns(fleet: Fleet) -> None:
 
 
 @pytest.mark.slow
-def test_registrations_become_active_in_short_turns_and_in_order(fleet: Fleet) -> None:
+def test_registrations_become_active_in_slices_and_in_order(fleet: Fleet) -> None:
     # All cards wait for the indexing thread, and so come back in large groups.
     is_sent = threading.Event()
     indexer = fleet.registry.background.indexer
@@ -117,7 +117,7 @@ def test_registrations_become_active_in_short_turns_and_in_order(fleet: Fleet) -
     subjects = [fleet.client.publish("AGENT.REGISTER", {"name": name}) for name in new]
     fleet.loop.run()
     is_sent.set()
-    fleet.in_short_turns(
+    fleet.in_short_iterations(
         lambda: fleet.loop.run_until(lambda: len(fleet.client.received) == len(new))
     )
     assert [subject for subject, _, _ in fleet.client.received] == subjects
@@ -125,11 +125,11 @@ def test_registrations_become_active_in_short_turns_and_in_order(fleet: Fleet) -
 
 
 @pytest.mark.slow
-def test_agents_that_expire_together_go_in_short_turns(fleet: Fleet) -> None:
+def test_agents_that_expire_together_go_in_short_iterations(fleet: Fleet) -> None:
     fleet.host.clock.advance(TTL_S)
-    fleet.in_short_turns(fleet.loop.run)
+    fleet.in_short_iterations(fleet.loop.run)
     assert fleet.registry.table.available == 0
-    fleet.in_short_turns(lambda: fleet.host.advance(0.25))  # deletes their rows
+    fleet.in_short_iterations(lambda: fleet.host.advance(0.25))  # deletes their rows
 
 
 @pytest.mark.slow
@@ -151,15 +151,15 @@ def test_list_of_changing_cards_has_each_agent_once(fleet: Fleet) -> None:
     for filters in ({}, {"tags": ["post"]}, {"prefix": "agent"}):
         before = list(reversed(table.by_name))
         subject = fleet.client.publish("AGENT.DISCOVER", {"limit": 1000, **filters})
-        turns = 0
+        iterations = 0
         while not fleet.client.received:
-            table.remove(table.by_name[before[2 * turns]])
-            fleet.replace_card(before[2 * turns + 1], ("post",))
+            table.remove(table.by_name[before[2 * iterations]])
+            fleet.replace_card(before[2 * iterations + 1], ("post",))
             fleet.loop.turn()
-            turns += 1
+            iterations += 1
         found = names(fleet.client.decode(subject))
-        assert turns > 10
-        assert len(found) >= 1000 - turns
+        assert iterations > 10
+        assert len(found) >= 1000 - iterations
         assert found == list(reversed(table.by_name))[: len(found)]
 
 
@@ -249,21 +249,21 @@ def test_sort_in_steps_is_stable() -> None:
     assert finish(sorted_in_steps(numbers, lambda number: number % 10, 150)) == expected[:150]
 
 
-def test_scan_on_a_busy_broker_needs_fewer_turns() -> None:
+def test_scan_on_a_busy_broker_needs_fewer_iterations() -> None:
     """Otherwise the long turns of other work would make searches time out."""
 
-    def turns(turn_s: float) -> int:
+    def iterations(iteration_s: float) -> int:
         clock = ManualClock()
         loop = ManualLoop(clock)
         steps = (100 for _ in range(1000))
         RegistryScans(clock, loop.call_soon).run("alice", steps, pytest.fail)
         count = 0
         while loop.turn():
-            clock.advance(turn_s)
+            clock.advance(iteration_s)
             count += 1
         return count
 
-    assert turns(0.02) < turns(0) / 4
+    assert iterations(0.02) < iterations(0) / 4
 
 
 def test_no_scan_is_rejected_or_forgotten() -> None:
