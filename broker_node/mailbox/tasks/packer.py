@@ -2,6 +2,14 @@
 
 The reclaimer does this in rounds, and `TaskRecord.pack_after` has the progress. Packing only saves
 space, so it ends early if the task is trimmed or the disk is full.
+
+Consecutive steps of up to PACK_BYTES_MAX share a pack, which has the key of the last one. A scan
+from any step thus finds its pack first, and deletion by range needs no change. Larger values stay
+as they are.
+
+Each commit has one pack, so completing a task costs nothing more, and a new leader continues.
+Eviction leaves a task alone while such a commit is in flight, because it counts the bytes of
+durable rows.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A *pack* is a zlib stream. No other value of a step, a result or an output begins with its first
 byte. packer.py writes packs, and docs/design/frameworks.md has the reasons.
+
+Its dictionary is the result of the task, so each further copy of the answer takes a few bytes. This
+is safe because the result outlives the steps and the output, and a completed task never runs again.
+The result itself is compressed without a dictionary.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ No IO.
 It follows containers, and the public attributes of the context, of records and of objects without
 private attributes. Others, such as clients, are opaque. A part that another run in this process has
 changed outlives the run, so it is left alone.
+
+A step stores its changes as the difference of two snapshots. A proxy would break `isinstance`, and
+a full copy would fail for any context that holds a client.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ It reads the earlier turns from the session, and appends its own.
 
 A task belongs to a conversation if it has the options `session` and `context`, or `session` and a
 seal. The items are JSON in the format of the framework. docs/design/frameworks.md has the reasons.
+
+The prompt, each response with tool calls and each tool result are appended as they happen, because
+a canceled worker cannot write.
 """
 
 from __future__ import annotations

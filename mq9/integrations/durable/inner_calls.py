@@ -3,6 +3,9 @@
 They have rows of their own, so a step that runs again does not repeat them. But a step that raises
 an exception may have failed to parse a response. So its next try gets new responses, except those
 that a finished tool or a question has followed.
+
+The rows are optional, because a replay skips them with the finished tool, and their keys derive
+from its step. Their errors are never outcomes, because a retry of the tool must really send.
 """
 
 from __future__ import annotations

@@ -2,7 +2,10 @@
 
 A failed call of a model or a tool has no outcome, because the framework may repeat it. But once the
 error leaves the run, the task's function can react to it, for example with a backup agent. So the
-error becomes the outcome of one more step. docs/design/frameworks.md#errors has the reasons.
+error becomes the outcome of one more step. See docs/design/frameworks.md#errors.
+
+If each failed call had an outcome, a replay would wait through the framework's retries, and the
+numbers of stored responses would shift.
 """
 
 from __future__ import annotations
@@ -18,7 +21,15 @@ _STEP: Final = "agent error"
 
 
 class RecordedError:
-    """The step for the error of one run. `Framework` explains the arguments."""
+    """The step for the error of one run. `Framework` explains the arguments.
+
+    A replay still runs the failed agent up to its first call without an outcome. That restores the
+    context, the clean-ups of its tools, and what the framework attaches to an exception, such as
+    its conversation. A graph restores its context from rows, and does not run.
+
+    An error that stored responses cause is not recorded, because the framework raises it again. A
+    graph skips finished nodes, so each of its errors is recorded.
+    """
 
     def __init__(
         self, steps: KeyedSteps, stop: type[Exception], live_fields: Collection[str]

@@ -6,6 +6,10 @@ calls. It lacks the model's id of the call, because a node that has failed gets 
 
 A node that raises an exception of its own may have failed after a payment, or may be polling. So
 its first retry gets the stored results. Each further failure voids those that no question follows.
+
+A tool may block the event loop. Its result is not stored if it has made a durable call or used a
+counter of LangGraph. Steps, interrupts and subgraphs are found by their counts, which a skipped
+tool would shift.
 """
 
 from __future__ import annotations

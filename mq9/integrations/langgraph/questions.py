@@ -292,6 +292,10 @@ class Questions(BaseCallbackHandler):
         """The same checkpointer, with two restrictions.
 
         It stores no write before its effects and notes, and no answer of a failed node.
+
+        A failed node's answer is not kept in the checkpointer. The next attempt gets it from the
+        task. LangGraph would keep an unusable answer forever, and give a repeated one to the node's
+        next `interrupt`.
         """
         loop = self._run.steps.loop
 

@@ -38,6 +38,9 @@ class Origin:
 
     Some frameworks call from threads that lack the caller's context. Such a call belongs to the
     task, branch and step of that place, unless the wrapper has outlived the task or served another.
+
+    If there is no such place, all running tasks get a notice. Choosing the only running task would
+    be a guess, because a web handler can share the client.
     """
 
     def __init__(self, name: str) -> None:

@@ -1,11 +1,14 @@
 """Makes the requests and tool calls of one run into steps, on the event loop of its worker.
 
-docs/design/frameworks.md#recorded-calls has the rules and their reasons. Below the branch of the
-program, the journal has these branches:
+The recorder sees only single calls (docs/design/frameworks.md#recorded-calls). Below the branch of
+the program, the journal has these branches:
 
     requests                      each request, and each try of it
     tools                         each approval and each tool call
     tools/KEY/requests, ...       the calls of an agent that the tool call KEY runs
+
+The calls inside a recorded tool have rows, so that a subagent does not repeat its finished calls.
+Inside any other step, and in a graph's model call, nothing is recorded: it is a step already.
 """
 
 from __future__ import annotations
@@ -74,7 +77,11 @@ class ToolOptions(NamedTuple):
 
 @dataclass(slots=True)
 class _Order:
-    """The requests of one branch. Their order identifies them only until two of them overlap."""
+    """The requests of one branch. Their order identifies them only until two of them overlap.
+
+    A replay is too quick to overlap in the same way, so positions would give one agent the response
+    of another. A row therefore marks the first overlap.
+    """
 
     finished: int = 0
     finished_by_series: Counter[str] = field(default_factory=Counter)
@@ -181,7 +188,11 @@ class Recorder:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Refuse a call after an exception that decides the task, and remember such a one."""
+        """Refuse a call after an exception that decides the task, and remember such a one.
+
+        These are `TaskFailed`, `RetryLater` and a used-up budget. Frameworks turn exceptions into
+        text for the model, so `on_function_ended` raises the exception again.
+        """
         self._failures.check()
         try:
             yield
@@ -192,7 +203,16 @@ class Recorder:
             raise
 
     def on_function_ended(self, failure: Exception | None) -> None:
-        """Raise what the framework has hidden, and say what its own exception means."""
+        """Raise what the framework has hidden, and say what its own exception means.
+
+        A function that returns without using a finished call gets a notice, because it may have
+        repeated that work.
+
+        Each failed try of a request is an error in the journal. The program can fall back to its
+        own step, which the recorder never sees, and a replay must take the same path. But a retry
+        must really send. So if the attempt fails, the tries behind its exception, and the latest
+        ones, are void.
+        """
         self._failures.check()
         tool_branches = [f"{each.removesuffix(_REQUESTS)}{_TOOLS}" for each in self._orders]
         self._steps.pause_for_unread_answer(tool_branches, "the function has ended")
@@ -233,6 +253,10 @@ class Recorder:
         """Return the stored result for a request, or that of `send`. Raises RequestFailed.
 
         If the caller raises a transport error for that failure, it adds it to `raised`.
+
+        Equal requests take their records in order. Prompts often contain the time, so a request
+        without an equal record gets the one at its position among the requests of its branch, path
+        and model, with a notice.
         """
         with self._in_branch(_REQUESTS) as tools_branch:
             order = self._orders[self._steps.branch]
@@ -292,7 +316,11 @@ class Recorder:
     # --- Tools ------------------------------------------------------------------------------------
 
     async def call_tool(self, call: ToolCall, options: ToolOptions, work: Work) -> Any:
-        """Return the stored result of a tool call, or that of `work`."""
+        """Return the stored result of a tool call, or that of `work`.
+
+        The call and its approval are found by branch, name, arguments and occurrence, so a yes can
+        never apply to other arguments.
+        """
         if not self.can_record_for(self.task):
             if options.needs_approval:  # This raises an error that says why nobody can answer.
                 await self.task.ask(call.question("approve"), type=bool)
@@ -340,6 +368,16 @@ class Recorder:
         return await self._steps.step(planned, run_function)
 
     async def _await_finished_work(self, branch: str, call: str) -> None:
+        """Hold a new call back while a finished tool or an answer of its branch is unused.
+
+        A new response could call that tool again, and parallel agents need the time to reach their
+        records. After 5 s without progress, the task pauses.
+
+        The rule spares a call that an earlier run has cancelled, and ignores work that has followed
+        a void error. A call that blocks a framework's event loop ignores work from before the
+        latest outcome. These are on the recorded path, or cannot be reached first, so the pause
+        would be false.
+        """
         detail = _UNMATCHED.format(call=call)
         await self._steps.await_finished_work(branch, detail, blocks_others=_blocks_loop.get())
 

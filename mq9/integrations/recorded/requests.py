@@ -56,7 +56,11 @@ class Identity(NamedTuple):
 
 
 def identity_of(request: Any) -> Identity:
-    """Identify a request whose body has been read. The host is left out, because it can move."""
+    """Identify a request whose body has been read. The host is left out, because it can move.
+
+    A request is found by the digest of its method, path and canonical body, because a replay with
+    the same responses builds the same requests. The headers can change with a deployment too.
+    """
     body, model, is_stream = request.content, "", False
     try:
         decoded = msgspec.json.decode(body)

@@ -157,7 +157,11 @@ class _Tool:
     def _notify_of_lost_changes(
         self, recorder: Recorder, arguments: dict[str, Any], encoded: dict[str, bytes]
     ) -> None:
-        """After the function: report each argument whose change a replay would lack."""
+        """After the function: report each argument whose change a replay would lack.
+
+        An argument without JSON gets a notice too. A replay lacks what the tool has written into
+        it, and only the program knows whether the tool just reads a context.
+        """
         for name, value in arguments.items():
             if isinstance(value, str | bytes | int | float | None):
                 continue
