@@ -54,6 +54,9 @@ Example: A and B subscribe to a mailbox with the queue `workers`, and a client s
     it sends 2 to B, whose socket is full                                1      (2, 3]  2
     B disconnects, and the group takes 2 back                            1      (2, 3]
     the dispatcher claims 2 for A, and sends it                          3
+
+A plain subscription replays the mailbox on every SUB, and reads only while the socket accepts data,
+so it can never be too slow.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 A call is a task. The protocol's subclass of `Caller` uses `find` and `submit`, then `read` and
 `answer` until the task has ended, and then `outcome`.
+
+The offer is a tag, because every client can set one, and the registry indexes it.
 """
 
 from __future__ import annotations

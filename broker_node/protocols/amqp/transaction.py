@@ -2,6 +2,8 @@
 
 As in RabbitMQ, a commit is not atomic if the broker fails meanwhile. The publications come first,
 so no message is lost then.
+
+Consumers fetch once more before a partial commit closes the channel.
 """
 
 from __future__ import annotations

@@ -2,6 +2,12 @@
 
 A client has a token, a password or a certificate, as on the NATS port. Web pages use task tokens
 instead (pages.py).
+
+Browsers are recognized by `Origin`, which they send with every POST; the content type is useless,
+since `curl -d` sends that of a form.
+
+No GET changes anything. Except for task tokens, there is no CORS, and the port never asks for Basic
+credentials, which a browser would remember.
 """
 
 from __future__ import annotations

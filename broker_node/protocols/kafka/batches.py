@@ -3,6 +3,8 @@
 A batch has a header of a fixed size, and then its records, which can be compressed together.
 `parse_batch` checks the header and decompresses, and `records_of` decodes the records one by one,
 so that its caller can pause. records.py writes the same format.
+
+cramjam decompresses all four formats into a buffer of a fixed size.
 """
 
 from __future__ import annotations

@@ -55,6 +55,9 @@ def encode_gap(offset: int) -> bytes:
     """A batch that contains no message, and after which clients continue behind `offset`.
 
     Kafka marks the end of a transaction like this, and clients do not return it to the application.
+
+    The broker fills a gap at the end of a mailbox with it. Otherwise a reader would never reach the
+    end.
     """
     return _encode([Record(offset, 0, _COMMIT_MARKER, _END_OF_TRANSACTION)], _CONTROL)
 

@@ -8,6 +8,10 @@ Each request contains all that is known about its client, so the second broker k
 requests. It never passes a request on. If it cannot reply, the first broker processes the request,
 and so tells the client to look for the leader again. The groups in a ListGroups or a DescribeGroups
 have several coordinators, so the first broker asks each of them, and merges the replies.
+
+A relayed request has the client's identity, but no secret. On failure or congestion, the client
+gets a retryable NOT_LEADER_OR_FOLLOWER or NOT_COORDINATOR. Clients still see all brokers, because
+posing as one would mean splitting each Fetch and merging long polls.
 """
 
 from __future__ import annotations

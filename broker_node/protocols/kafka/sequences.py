@@ -9,6 +9,11 @@ After a refused batch, some clients continue behind it, and others use its seque
 work, because its sequences count as sent, and none of its ids is known. If a part of it is stored,
 the later ids of the producer get a new *round*.
 
+The position is kept for a day. A batch that is missing for a minute counts as abandoned.
+
+A producer id is the time plus 31 random bits. A producer that is younger than both the mailbox and
+a day must start at sequence 0.
+
 See docs/design/protocols.md#kafka.
 """
 

@@ -3,6 +3,9 @@
 The old coordinator stores one row per group, and the next one takes it at the first request. The
 row has no subscriptions and no assignments, because the names of topics can contain owner tokens.
 The members know their partitions, and send their subscriptions again in each rebalance.
+
+Storing every generation would also cover crashes, but a restored backup would then wait for members
+that are long gone.
 """
 
 from __future__ import annotations

@@ -108,6 +108,8 @@ class TopicRequests:
 
         Raises ProtocolError if a list of all topics would be incomplete. The reply has no field for
         an error, but clients keep their metadata and ask again if the connection closes.
+
+        An incomplete list would make consumers with a pattern drop the topics that it lacks.
         """
         names = await self._list(client) if request.topics is None else request.topics
         # The leaders that have not replied. Each of their topics would otherwise wait for seconds.

@@ -8,6 +8,10 @@ messages, and each of them passes three places:
     _confirmed     confirmed by the client, until the ACK to the group is durable
 
 A feed without a group acknowledges nothing, and only remembers the last id of each tier.
+
+A FETCH for the queue of a session ends with its connection, and carries that connection's stamp. A
+higher stamp ends the leases and requests of the older connection, and a lower one gets an error. A
+failed request to return messages is retried before anything later is delivered.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@
     $share/GROUP/$mq9/...                             as a member of the consumer group GROUP
 
 feeds.py serves the subscriptions.
+
+`/new` is a topic level because MQTT 3.1.1 has no subscription options.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ content when the queue delivers it. A live message waits until no place is befor
 
 A place can stay empty, for example because its message has expired. It ends when the queue has
 passed its time by MQTT_ORDER_WAIT_S, or when the line needs too much memory.
+
+Waiting in memory, and not in the queue, keeps telemetry off the disk.
 """
 
 from __future__ import annotations

@@ -82,6 +82,9 @@ class Outbox:
 
     The outbox owns the packets that it gets, and changes them. One with QoS 1 or 2 leaves only
     while `_in_flight` and `_releasing` together have fewer than `_window` entries.
+
+    The commit that records a due PUBREL also removes the message, because a separate ACK could be
+    lost after the packet id is forgotten.
     """
 
     __slots__ = (

@@ -5,6 +5,8 @@ The state of a task is a message with a key and a lifetime, in one of SHARDS mai
 After it has stored a state, the worker also publishes it on a subject of the task. A program that
 waits subscribes to it, and then reads the stored state. A publication can be lost, so it reads
 again after a reconnect, and at growing intervals.
+
+Results are messages instead of bucket values, because a message can refer to a file above 1 MiB.
 """
 
 from __future__ import annotations

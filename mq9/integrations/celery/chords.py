@@ -8,6 +8,9 @@ does this. Then the mailbox is removed.
 
 A worker reads the whole log only if the chord can be complete. Until then, it reads a `Tally` and
 the entries after it.
+
+A chord is a log because a counter would count redeliveries twice, and a lock would die with its
+worker.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ The client runs on the background thread, and reconnects by itself.
 
 After a `fork`, the child gets a client of its own with its first call, and never touches that of
 the parent.
+
+Reconnects are hidden from Celery, which would otherwise forget its reserved tasks.
 """
 
 from __future__ import annotations

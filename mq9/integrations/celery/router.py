@@ -11,6 +11,9 @@ A broker can return without its data. Celery does not notice a reconnect, so the
 declares its bindings again.
 
 Methods with `async` run on the background thread.
+
+Live queues are subscriptions so that a killed worker leaves nothing behind. In return, a
+disconnected one misses events.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ RabbitMQ passes a message to a consumer with credit before the message enters th
 of the queue applies to it. Here a message is stored first, and the consumer fetches it a moment
 later. To give the same results, each FETCH tells the credit of its consumer, and queue_rules.py
 leaves so many messages alone.
+
+Storing first means that no crash undoes a delivery. The FETCH is sent again when the credit grows,
+or when the queue first gets rules.
 """
 
 from __future__ import annotations

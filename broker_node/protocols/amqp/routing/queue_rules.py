@@ -10,6 +10,9 @@ The core calls `QueueRules` at these moments:
     a rejection      takes_dead_letter  drops the message, if the queue has a dead letter exchange
 
 dead_letters.py gets each dropped message, and deletes or moves it. sizes.py counts the bytes.
+
+The rules apply to clients of all protocols. The expiry of the core would not do, because it cannot
+tell a queued message from a delivered one.
 """
 
 from __future__ import annotations

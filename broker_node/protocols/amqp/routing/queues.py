@@ -19,6 +19,9 @@ the next leader.
 
 The bindings of a queue are stored at their exchanges, which other brokers can lead. The queue
 records an exchange before it is bound there, and is removed before its bindings.
+
+Bindings and acknowledgements name the `birth` or the id of the mailbox, so they do not apply to a
+queue that was created again.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 The *route* of a message is the list of its matching bindings. The publisher's broker follows the
 bindings between exchanges itself, so no exchange waits for another, and a cycle ends here.
+
+An alternate exchange is a binding that applies if no other one matches.
 """
 
 from __future__ import annotations

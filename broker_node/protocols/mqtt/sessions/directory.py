@@ -17,6 +17,12 @@ to the asking broker has carried all earlier messages. So that broker has every 
 also knows the streams of the leader (jetstream/streams/directory.py).
 
 A cluster without MQTT clients sends nothing.
+
+A SUBACK waits until all linked brokers have its TELL.
+
+The cache needs no lease, because a leader waits for a silent broker as long as a revalidation is
+valid. Waiting for the link to close would not work, because its ends notice that at different
+times.
 """
 
 from __future__ import annotations

@@ -112,6 +112,11 @@ class MqttSessions:
 
     An address can have several connections here during a takeover. Each slot in `_unsaved_ends` has
     one `_probe` that is scheduled or on its way.
+
+    QoS 2 messages from persistent sessions have idempotency keys. If a connection ends before
+    PUBREC, its broker broadcasts the key, and all brokers remember the last 100,000, so a
+    retransmission skips live subscribers. The session cannot store this, since it may already
+    belong to the next connection.
     """
 
     has_replies = False  # for `Sink`
