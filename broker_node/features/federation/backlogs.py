@@ -2,6 +2,8 @@
 
 A remote mailbox is *blocked* if one of its queues has an obstacle, for example because the mailbox
 is full. A *purge* deletes the messages that wait for it.
+
+PEER.PURGE asks the leader of each slot, because each slot can have a queue for the address.
 """
 
 from __future__ import annotations

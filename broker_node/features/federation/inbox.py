@@ -6,6 +6,9 @@ stream. If an error can end by itself, the message and those after it wait at th
 
 A *mark* has the highest number that a mailbox has stored or refused of one stream of a peer. The
 sender repeats a batch until it has the receipt, and the inbox skips the numbers up to the mark.
+
+The mark includes the refusals of the last batch. Otherwise a lost receipt would turn them into
+successes.
 """
 
 from __future__ import annotations

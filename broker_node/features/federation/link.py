@@ -44,7 +44,12 @@ _WINDOWS_OF_ALL_BATCHES: Final = 32  # If the link breaks, all of them are sent 
 
 
 class BatchSizes(NamedTuple):
-    """How much a broker takes from its outbox at a time."""
+    """How much a broker takes from its outbox at a time.
+
+    With all batches under way, a broken link wastes about 13 seconds. A larger message travels
+    alone, counts as one batch, and begins again after a break. A broker without a link learns the
+    sizes with each receipt.
+    """
 
     one_bytes: int = PARCEL_BYTES
     all_bytes: int = PARCELS_BYTES_MAX  # of the batches without a receipt
@@ -79,6 +84,10 @@ class FederationLink:
 
     Its owner passes arriving bytes to `feed`, and calls `tick` once a second. Each own call stays
     in `_waiting` until it ends exactly once: with its answer, at its deadline, or with the link.
+
+    The peer has PEER_CALL_S_MAX to answer. This time begins when the last part of the call is
+    written, and again with each part of the answer, and pauses while a probe is late. A link that
+    carries nothing for PEER_SILENCE_S_MAX closes.
     """
 
     def __init__(

@@ -60,6 +60,10 @@ def random_stream() -> tuple[int, int]:
     """Return a new stream id, and a number below the numbers of its messages.
 
     The id is random, so that no earlier life of this cluster, and no copy of it, has used it.
+
+    A slot gets a new random stream whenever it opens. A restored or cloned sender thus repeats old
+    rows in their old stream, and sends new ones in an unseen stream. Clock-based numbers would lose
+    messages in both cases.
     """
     return secrets.randbits(63), 0
 
@@ -284,7 +288,13 @@ class Outbox:
 
 
 def _predecessor(queue: Queue, transfer: Transfer) -> int:
-    """Return the newest number in the sibling queue that a new message must not overtake."""
+    """Return the newest number in the sibling queue that a new message must not overtake.
+
+    An ordinary message waits for all earlier critical ones, because only critical messages
+    overtake. A critical one with a message key waits for the last earlier one with any key, so that
+    an older value never replaces a newer one. Below feature level 10, the ordinary queue takes all
+    priorities, so a critical message also waits for all that may be critical there.
+    """
     sibling = queue.sibling
     if sibling is None:
         return 0

@@ -144,7 +144,11 @@ class Peer:
                 yield BlockedMailbox(name, obstacle, backlog.messages, backlog.size_bytes, oldest_s)
 
     def has_capacity_for(self, address: bytes, account: str) -> bool:
-        """Return whether a further message for a mailbox leaves space for other mailboxes."""
+        """Return whether a further message for a mailbox leaves space for other mailboxes.
+
+        A mailbox leaves a ninth of its backlog, and at least two of its average messages, free in
+        the outbox. A full remote mailbox thus cannot use up the capacity of the others.
+        """
         if self.outbox.used < self.outbox.limit / 4:
             return True  # Then even the largest reserve fits.
         backlogs = self._by_address.get(address, ())

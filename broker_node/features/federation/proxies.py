@@ -120,7 +120,12 @@ class Proxies:
             self._outbox.send_note(Lane.ORDERS, address, PeerNote(0, note))
 
     def erase_freed(self, address: bytes, parent: bytes) -> None:
-        """Let the peer erase the subtasks that snapshots of a parent have replaced."""
+        """Let the peer erase the subtasks that snapshots of a parent have replaced.
+
+        A snapshot deletes the proxies of the subtasks that it replaces. The peer tags these
+        subtasks with a digest of the parent's id and of the cluster's name, by which the parent's
+        deletion finds them.
+        """
         note = DropCopies(_alias_of(parent), are_subtasks=True)
         self._outbox.send_note(Lane.ORDERS, address, PeerNote(0, note))
 
@@ -157,7 +162,12 @@ class Proxies:
         return proxy.is_on_its_way and 0 < proxy.deadline_ms <= self._clock.wall_ms()
 
     def _probe(self, proxy: Proxy) -> None:
-        """Ask the peer for a new report. The address and the id of the parent stay here."""
+        """Ask the peer for a new report. The address and the id of the parent stay here.
+
+        A probe causes a new report of the subtask, and of up to 32 open descendants. This repairs
+        notes that have expired or were lost in a restore. A proxy probes when its parent does,
+        after an outage, and after a refused answer.
+        """
         is_input_gone = proxy.has_arrived or self._is_overdue(proxy)
         note = PeerNote(proxy.round, Probe(proxy.node.task, b"", b"", 0), is_input_gone)
         self._outbox.send_if_possible(Lane.ORDERS, proxy.node.address, note)
@@ -202,7 +212,11 @@ class Proxies:
         return False
 
     def on_leaving(self, address: bytes, start: Start) -> None:
-        """Record that the peer may run a subtask, so that its deadline alone does not fail it."""
+        """Record that the peer may run a subtask, so that its deadline alone does not fail it.
+
+        From now on, only the peer can fail the subtask for its deadline. The batch does not wait
+        for this commit, so a crash at this moment can lose the record.
+        """
         is_needed = start.ttl_ms and self._partition.feature_level >= REMOTE_STATES
         if not is_needed or not self._backend.has_address(address):
             return
@@ -255,7 +269,12 @@ class Proxies:
             self._on_state(proxy, node, outcome)
 
     def _on_state(self, proxy: Proxy, reported: Node, outcome: bytes) -> None:
-        """Take the reported state of the subtask. Its place in the tree stays as it is."""
+        """Take the reported state of the subtask. Its place in the tree stays as it is.
+
+        The peer has the last word on an open subtask. Each report has the time at which it was
+        sent, which tells the earlier state of a restored peer from a repeated batch. An earlier
+        state never replaces an end, on which the parent may have acted.
+        """
         old = proxy.node
         if proxy.has_arrived and reported.is_older_than(old):
             return  # The peer has repeated a batch.

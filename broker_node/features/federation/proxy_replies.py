@@ -2,6 +2,9 @@
 
 A parent uses the id of its subtask at once, and in each replay. These requests must neither find
 the task missing while it is in the outbox, nor fail during an outage.
+
+The proxy fetches the result before it wakes the parent, and keeps it until the parent has
+completed. A replay thus needs the link only for files and live output.
 """
 
 from __future__ import annotations

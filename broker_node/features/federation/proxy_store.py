@@ -2,6 +2,9 @@
 
 Changes build on `latest`, which includes staged rows. Replies to clients come from `durable`. The
 stored result of a subtask (its *outcome*) is charged to a quota of its peer.
+
+Beyond this quota, the parent reads results from the peer. In the quota of the outbox, they could
+block the subtasks that their parent needs to complete.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ input by the task. After its deletion, only the *mark* keeps the input from star
 A mark is one row for each peer, stream and mailbox. `started` lists the started inputs of the
 latest batch. `last` stands for all numbers before that batch, which the sender has removed from its
 queue. Refusals need no entry, so the gate and the content policy can refuse without a commit.
+
+A repeated input whose task is gone starts nothing, and its proxy learns that the subtask is lost. A
+refused input of the latest batch is checked again after a lost receipt.
 """
 
 from __future__ import annotations

@@ -37,6 +37,8 @@ class Lane(StrEnum):
     """A queue of the outbox for one mailbox. The value is the kind of the calls with its batches.
 
     The queues are separate, so that a full mailbox delays neither a cancellation nor a result.
+
+    Nor does it delay the releases that would make space in it.
     """
 
     SUBTASKS = "SUBTASKS"  # new subtasks, each behind the parts of its files

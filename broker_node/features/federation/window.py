@@ -8,6 +8,10 @@ answers each one at once, which confirms all bytes before it.
     window   = speed * the target for a round trip
 
 frames.py divides a frame that does not fit into the window into *parts*, and writes the probes.
+
+A probe is a call with the id 0, and its answer has the clock of the peer. All brokers aim at the
+same round trip, so the queue of a shared network does not grow with their number. An idle link
+keeps its window.
 """
 
 from __future__ import annotations
