@@ -4,6 +4,9 @@ A few consumers get each change at once. For more, the changes are collected by 
 on in rounds, which take turns with other work. A consumer gets all changes of a round together, so
 its backlog always is that of some moment of the stream. The longer a round takes, the more messages
 the next one passes on with the same work.
+
+Users alternate in the rounds. CONSUMER.INFO and `no_wait` requests wait for the round. Thousands of
+overlapping filters delay the other consumers of the stream.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ Each key begins with the id of the stream's mailbox, and the kind of the row:
 A consumer exists as long as its record does. Its other rows are deleted later, and a new consumer
 with the same name has another number. Rows have wall times, with 0 for an infinite time, whereas
 `Unacked` has monotonic times.
+
+In a DELIVERED row, `due_ms` is 0 once `max_deliver` is reached. `sent_ms` is the start of
+`ack_wait`, or 0 if the client has chosen the delay.
 """
 
 from __future__ import annotations

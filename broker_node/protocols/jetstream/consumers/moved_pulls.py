@@ -5,6 +5,9 @@ over. So the status contains the rest of the request, and the broker of the clie
 next leader. An older broker passes the status on. The request names its user, because a subscriber
 must not repeat the request of another user with its own rights.
 
+The rest is the header `mq9-pull: STREAM.CONSUMER BODY`, with the remaining messages, bytes and
+time. The user is the field `mq9_user`.
+
 See docs/design/jetstream.md#leader-changes.
 """
 

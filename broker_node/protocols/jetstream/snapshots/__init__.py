@@ -1,4 +1,4 @@
 """`nats stream backup` and `nats stream restore`: one stream as an archive that its client keeps.
 
-See docs/design/jetstream.md#requests.
+archive.py has the format, snapshot.py writes it, and restore.py reads it.
 """

@@ -7,6 +7,8 @@ what it receives as S2, so these records are inside the uncompressed frames of t
     frame    its type (1 byte), its length (3 bytes, little-endian), CRC-32C (4 bytes), and content
 
 Each length counts the bytes after it. A record can span several frames.
+
+The records are independent of the disk format.
 """
 
 from __future__ import annotations

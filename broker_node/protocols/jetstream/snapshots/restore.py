@@ -5,6 +5,9 @@ subject for the chunks. An empty chunk is the last one: then the consumers are c
 stream gets its configuration, which makes it visible. After an error, the hidden stream is deleted.
 
 A client can write any archive. So each record is checked like a request of this client.
+
+Until its last chunk commits, the stream has the metadata `_nats.restoring`, and a new leader
+deletes it.
 """
 
 from __future__ import annotations

@@ -172,6 +172,9 @@ class Copier:
     It repeats three steps: `_request` asks for the messages after the stored position, `_take`
     stages those of the reply, and `on_stored` follows their commit. The next request waits for that
     commit, so no flow control is needed. After a failure, `_retry` pauses before it.
+
+    The stored creation time reveals a recreated origin, which a source reads from the start, and a
+    mirror after its own last sequence.
     """
 
     def __init__(self, stream: Stream, source: Source, number: int) -> None:

@@ -4,6 +4,9 @@ A mirror keeps the sequence and the time of each message. A stream with sources 
 adds two headers: `Nats-Stream-Source` names the original, and `mq9-copied-from` lists the streams
 that the message has passed, so that a cycle ends. Both apply their own transforms, content policy
 and limits.
+
+A mirror needs no such header, since it takes each sequence once. CREATE and UPDATE reject visible
+cycles, but concurrent requests can evade that check.
 """
 
 from __future__ import annotations

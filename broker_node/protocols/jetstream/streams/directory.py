@@ -269,6 +269,10 @@ class SlotDirectory:
     Each change of its published streams or claims raises the version of `_own`. A reservation
     passes `_claim`, `_look` and `_decide`, several times if it has a rival. Each claim ends with
     `_release`, or when the slot closes.
+
+    Of two rivals, the alphabetically first name wins, and the other retries. A claim ends with its
+    commit or its partition, so failures leave nothing behind. Subjects and claims count towards
+    their creator's share.
     """
 
     def __init__(

@@ -7,6 +7,9 @@ commit of a run also stores the next time. docs/design/jetstream.md#schedules de
 
 A schedule ends with its message, or when its subject gets a later one. A publication can also
 cancel it, with `Nats-Scheduler: SUBJECT` and `Nats-Schedule-Next: purge`.
+
+Each run passes the content policy again. A schedule counts towards its author's share, or its
+stream's without access control.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ read corrects the rows with it. To *settle* a change is to move it to the durabl
 
 The *summary* of a subject is the pair of its last sequence and the number of its messages. A
 subject without messages has the summary (0, 0).
+
+Publications see the staged state, so two conditional updates never both succeed. Readers do not, so
+a key that is being replaced never seems absent.
 """
 
 from __future__ import annotations
