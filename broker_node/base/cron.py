@@ -11,6 +11,10 @@ names times of the day (`30 2 * * *`):
     the expression    if the clocks skip its time       if the clocks repeat its time
     has a rhythm      no run                            a run each time
     names times       one run, at the end of the gap    one run, the first time
+
+cronsim has no dependencies, and follows Debian's cron. But unlike in Debian, `0 */2 * * *` names
+times of the day, and loses no run to daylight saving time. The search advances by months, so an
+expression that never matches cannot stall the broker.
 """
 
 from __future__ import annotations
@@ -173,6 +177,10 @@ def parse_cron(text: str, *, has_quartz_forms: bool = True) -> str:
     """Check an expression, and return it as `Calendar` reads it. Raises INVALID_REQUEST.
 
     The result has six fields, beginning with the second, or seven if it names years.
+
+    Forms of Quartz are rewritten where possible, such as `22-2` to `22-23,0-2`. Only `15W`, `L-2`,
+    `L-2W` and years stay as written. Ambiguous forms are rejected, because a misread expression
+    silently runs on the wrong day. JetStream schedules have no such forms, as in nats-server.
     """
     if len(text) > CRON_CHARS_MAX:
         raise error("INVALID_REQUEST", reason=f"cron is longer than {CRON_CHARS_MAX} characters")

@@ -228,6 +228,9 @@ class Schedules(PartitionPart):
         """Create or replace a schedule, and return it and whether it is new.
 
         With the same times, it keeps its position. Raises an Mq9Error before any change.
+
+        The message does not count, because it differs between starts of an application, for example
+        in trace headers. An interval that restarted each time might never fire.
         """
         old = self.store.find(mailbox, name)
         times = wanted.times

@@ -13,6 +13,10 @@ for each slot, so the conversion to a cluster changes no row.
 
 A mailbox id is a slot (2 bytes) and a sequence (6 bytes). The keys of a queue begin like an id with
 the sequence 0, which no mailbox has, so they cannot collide with the keys of a mailbox.
+
+`cron` and `at` use the real time, and intervals the broker time, so a correction of the clock
+changes no row. The EXPIRY table would not do: it has only broker time, and mass expiry would delay
+runs. The message has its own row, so a run updates only a small one.
 """
 
 from __future__ import annotations

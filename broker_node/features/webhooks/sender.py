@@ -1,6 +1,9 @@
 """The thread that makes the HTTP requests of webhooks, so that TLS and DNS delay no client.
 
 It has its own event loop, and starts with the first request.
+
+Address restrictions apply to the socket after name resolution, because a name can change its
+address after a URL check.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Secrets and signatures as https://www.standardwebhooks.com defines them.
 
 A signature is the HMAC-SHA256 of the id, the time and the body.
+
+This standard has libraries in many languages.
 """
 
 from __future__ import annotations

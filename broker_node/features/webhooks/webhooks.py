@@ -13,6 +13,11 @@ Each webhook is in one of four states:
     stopped   its author lacks a right, whose return starts the timer
 
 Each examination also wakes the `Announcer` of a webhook for questions, which has its own calls.
+
+Progress means that the group takes or finishes a message. So a function that handles one message
+per call drains the mailbox, and one that always crashes is called rarely. The path of a message
+does not know about webhooks: the partition examines changed mailboxes once per commit, and uses a
+timer while leases are open, since those can end without a commit.
 """
 
 from __future__ import annotations

@@ -4,6 +4,14 @@
      "omitted":31}
 
 An excerpt quotes one message: all of it, or some of its passages.
+
+The unit is a passage, because agents send long messages of which one line matters. The passages of
+a message share one excerpt, so ids stay unique and the fields are paid for once. The role follows
+from headers that only a broker writes.
+
+The JSON is UTF-8, because escapes would give other scripts a half or a third of the budget. Below
+feature level 9 it is ASCII: an older broker that filters a context would escape it, and exceed the
+budget. A NATS connection escapes it only when it sends it.
 """
 
 from __future__ import annotations

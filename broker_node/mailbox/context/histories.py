@@ -1,6 +1,13 @@
 """What a broker remembers of sessions to rank their messages, and its embedding requests.
 
 It remembers no text: a context quotes only what context.py has just read from the store.
+
+Each session has an index in memory with positions, word hashes and 8-bit vectors, which is rebuilt
+after a restart or failover. It is a few arrays that each request scans: at its limit this takes
+milliseconds, and needs no search structure to maintain.
+
+The model has its own thread, so it does not delay discovery, and a request waits at most a second
+for it.
 """
 
 from __future__ import annotations

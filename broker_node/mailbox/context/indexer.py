@@ -2,6 +2,8 @@
 
 Each message is read once, the newest first. Several scans can work on one history, and a scan can
 end at any step. So a scan collects a batch on its own, and changes the history in a single step.
+
+Keywords reach further back than vectors, which cost four times the memory and far more time.
 """
 
 from __future__ import annotations
@@ -134,6 +136,9 @@ class SessionIndexer:
         A mailbox counts its ids and its messages, and the difference grows with each removal of any
         kind. So no way of deleting needs to know about the index, and the keys of the session are
         listed only after a removal that the history has not seen.
+
+        The hashes of a deleted message linger until the next request, and its vector until the row
+        is reused.
         """
         history.index.remove_expired(self._clock.wall_ms())
         removals = session.last_id - session.messages - len(session.staged.deletions)

@@ -6,6 +6,11 @@ workers belong to the mailbox's owner. leases.py enforces the limits.
 A group has capacity for UNACKED_PER_GROUP_MAX messages, including those that wait for a retry. Once
 half of that is in use, the group is *crowded*, and no sender may keep more of the capacity: its
 pauses are capped at those of the mailbox, and a retry gets at least one lease time.
+
+The headers are read at delivery and kept in the DELIVERY row, which costs a SEND nothing.
+
+The mailbox's own timeout applies if it is shorter than a lease. A cap for groups that are not
+crowded would break applications that wait longer on purpose.
 """
 
 from __future__ import annotations

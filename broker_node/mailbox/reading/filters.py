@@ -6,6 +6,15 @@ examines each READY delivery once, and again whenever it returns.
 
 This module knows only ids, and tag_taker.py reads the messages. All of it is a cache: a filter
 without a position begins at that of its group, and finds the same messages.
+
+All requests with the same tags share a position. Members with and without tags get plain messages
+in the order of the ids.
+
+A group keeps the positions of its open requests and of its 1,024 latest filters. After a restart or
+failover, a filter reads the unacknowledged messages once more, in steps like other scans.
+
+Each run of acknowledged messages between two waiting ones is one range. The number of ranges has no
+limit of its own, because a limit would stop the reader.
 """
 
 from __future__ import annotations

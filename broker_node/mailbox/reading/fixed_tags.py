@@ -6,6 +6,8 @@ own. The members of such a group read it like any other, up to `TierCursor.check
 A FETCH checks the next messages when it needs them. The others are checked in the background, also
 while the group has no member, and with one read for all groups. This stops where the lag is no
 longer counted, so a long backlog takes little memory. retention.py compares the tags itself.
+
+A FETCH or an INFO does not wait for the background, and unchecked messages count as lag.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ They exist only as rows, so that suspended tasks need no memory:
 
     STEP    mailbox, HELD, digest of group and key          how many tasks hold a place
             mailbox, HELD, digest of group and key, task    empty
+
+A task keeps its place while it is paused or in the backoff of a step, which the broker recognizes
+by a `failure` row with a delay. With `hold_key`, it keeps it through all waits.
 """
 
 from __future__ import annotations

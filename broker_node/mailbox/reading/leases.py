@@ -498,6 +498,8 @@ class Leases:
         """Acknowledge a message whose task has ended, so that its places are free.
 
         A worker with a fencing token gets `failure` when it reports on the message.
+
+        That is TASK_ENDED, so the next task can start before the function has stopped.
         """
         lease = delivery.lease
         if lease is not None:

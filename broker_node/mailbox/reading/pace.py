@@ -7,6 +7,9 @@ after a long pause.
 A new leader does not know the latest delivery of the old one, so it waits for one interval after it
 has opened the partition. If the interval is longer than UNSTORED_S, it waits only that long, and
 the GROUP row has the time of the latest delivery.
+
+There is no burst, because a service that allows 60 calls per minute may not allow them in one
+second. Only intervals above UNSTORED_S are worth a commit.
 """
 
 from __future__ import annotations

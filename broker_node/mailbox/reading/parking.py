@@ -9,6 +9,15 @@
 The first two also return when their group ends. A selection of priorities counts as one more tag.
 A request keeps its turn (base/line.py) while it is parked, so parking never changes the order of
 the requests. Nothing here serves a request: `Fetcher.wake` does.
+
+A mailbox parks requests once four or more wait. The tags of new messages are read once for all.
+Requests with a filter stay in line under `key_limit` and `rate_limit`, and while their group is
+more than half full, because many other events can then make a message available.
+
+Requests with the same group, filter and worker version get the same messages. So once the first of
+them finds nothing, an event skips the others in one step. A task that prefers one worker finds it
+by name. Thus busy workers, idle workers and readers of other tags cost a message nothing, also if
+they use MQTT, AMQP or v1 subscriptions. An outcome or the end of a lease wakes only its own group.
 """
 
 from __future__ import annotations

@@ -8,6 +8,11 @@ identifies the request. It is random, and nobody else knows it.
 All reply subjects of a client begin with its inbox, so they also identify the client, on any
 connection. Reply subjects outside an inbox identify nothing: they can be constants of a program,
 which several of its processes use at the same time.
+
+Unlike a request number, the subject works with existing clients. A waiting request with that
+subject ends too, with an error. The broker cannot tell which connection is the newer one, because a
+slow broker can pass on an abandoned request last. Without the error, a client would wait forever on
+a window that no longer exists.
 """
 
 from __future__ import annotations

@@ -5,6 +5,11 @@ would find neither, in two cases (docs/design/mailboxes.md#message-keys):
 
 - The store has the replacement, but its commit has not returned. `committed_rows` adds the message.
 - It was committed while a read of several turns or pages was under way. That read has a `Snapshot`.
+
+Between two pages, the snapshot serves the loop that passes `end_id`. Such snapshots are a cache of
+32 entries and 8 MiB per shard. A new leader has none, and one that would need the file of a
+replaced message is dropped. The reply then moves `end_id` to the newest message, so the loop gets
+the new value. A bucket that is read as a mailbox follows the same rules.
 """
 
 from __future__ import annotations

@@ -16,6 +16,12 @@ The others are read again when they change.
 Mailboxes in memory are not in the store, so they are not reported. The address of a private mailbox
 is a secret, so only its id is reported. Hidden mailboxes are no backlog, because their readers may
 be offline for days.
+
+An empty or missing dead-letter mailbox is also read only when it changes. A round reads all
+mailboxes after a start or a change of the served slots, and if the watchlist would have more than
+10,000, or more than half of the rows. The search for almost full mailboxes visits only those above
+81% of a limit, unless a quota is almost used up. Counters would also need a recount after each
+failover.
 """
 
 from __future__ import annotations

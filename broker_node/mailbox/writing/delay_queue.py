@@ -18,6 +18,13 @@ message can get an id.
 
 A promotion, a move and a cancellation all change the DELAYED row and the DELAY_ID row. Each sees
 what the others have staged (staged_rows.py), so the first one wins.
+
+A delay id has 63 bits. One that encoded the due time would save a row, but change on every move. A
+delayed task exists at once, and its time to live starts when it is due.
+
+A debounce id is a hash of the user and the key, outside the range of delay ids. A new message
+cancels the old one in its own commit. The key has its own header, because programs rely on several
+delayed messages with one `mq9-key` all becoming due.
 """
 
 from __future__ import annotations

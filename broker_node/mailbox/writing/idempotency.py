@@ -25,6 +25,10 @@ A row can be in three places:
 With access control, an id begins with its owner (`owner_of_ids`), so that the ids of different
 users have nothing in common. Ids that were stored without an owner, by an earlier release or
 without access control, are valid for all users until their time ends (older_ids.py).
+
+A row has at most 128 entries, because it is written whole. Its EXPIRY row has an exact time, a
+minute after the window ends, which keeps new rows adjacent. A periodic scan would keep reading the
+ids of tasks, which stay for a day.
 """
 
 from __future__ import annotations

@@ -39,6 +39,8 @@ own LAST_IN. The stream of durable mailboxes is 0.
 
 Two kinds of transfers contain no message: notes for tasks (tasks/notes.py), and changes of the
 holds of files (files.py).
+
+Permissions are checked before the commit, after which a transfer counts as stored.
 """
 
 from __future__ import annotations

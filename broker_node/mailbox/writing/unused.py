@@ -3,6 +3,8 @@
 These fill a mailbox although no reader sees them, so each user gets only a share of the space for
 them (`Retention.check_share`). Each user has a row in TASK_GROUP, under the empty group id, which
 changes in the commit of what it counts. See docs/design/mailboxes.md#files.
+
+MAILBOX.PURGE removes them by kind, because their ids are secret.
 """
 
 from __future__ import annotations
