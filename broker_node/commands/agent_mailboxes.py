@@ -7,6 +7,12 @@ that no client contacts gets no mailbox.
 
 The registration also reserves the address: CREATE asks the registry too, so that no other client
 gets the agent's mail (docs/design/routing.md#implicit-mailboxes).
+
+In a cluster, the lookup is a request to all brokers, which only commands for missing mailboxes pay
+for, and which the lookups of one iteration of the event loop share. If a broker does not reply,
+CREATE ignores its agents, so that one failure does not block everyone. SEND gets UNAVAILABLE
+instead, so the sender keeps the message. As soon as the mailbox exists, the commands and transfers
+that still wait for their lookup run in their order, because later ones would overtake them.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ backlog. The broker then creates another one (commands/agent_mailboxes.py), whic
 limits: the running program does not set them again. A mailbox does not know whether an agent has
 registered it, so each one with settings leaves a row. The first check follows at once, and deletes
 the row unless an agent has the address.
+
+The row is then checked hourly. Only an agent that had the address before the removal inherits the
+settings. A later one could otherwise send its dead letters to a stranger.
 """
 
 from __future__ import annotations

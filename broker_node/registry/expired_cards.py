@@ -5,6 +5,11 @@ whenever it exits. Without the card, its requests would then go to the runner-up
 
 The card is a stopped agent with `has_expired`. It keeps the registration, the vectors and the
 search document. See docs/design/routing.md#successors.
+
+A last report marks the card, and it counts towards no quota. A broker keeps 1,000 of up to 256 KiB,
+with a share for each account; a further card replaces the account's oldest one. The card does not
+reserve its name. A REGISTER replaces it, and an UNREGISTER with `release` or the release of a held
+name deletes it.
 """
 
 from __future__ import annotations

@@ -1,5 +1,15 @@
 """Holds the names of stopped agents, so that only their owners can register them again.
 
+- All client releases send the same UNREGISTER at exit, so the broker decides: it holds the name if
+  the registration had `instance` or has expired. An UNREGISTER with `release` or without `mailbox`
+  frees it.
+- Without access control, the same network counts as the owner, because some applications create a
+  new mailbox and token at each start.
+- The name is free once its mailbox is gone, which the leader checks periodically and before it
+  rejects a registration.
+- A dead letter creates no mailbox under a held name, because `send` is enough to choose a
+  dead-letter address.
+
 See docs/design/routing.md#held-names.
 """
 

@@ -3,6 +3,15 @@
 An import publishes a description, but starts no worker. The registry does not know the readers of
 mailboxes, so a search that meets imported cards asks their mailboxes, and is then repeated without
 the unserved ones. A registry without imports pays nothing.
+
+The second search omits all imported cards except those found to be served. So a catalog of any size
+usually costs two searches, and neither lowers the lead of a real agent nor reaches the judge. If
+five or more unserved cards could fit, and no served one does, up to 15 searches in between look
+behind them. A mailbox whose leader does not reply counts as served.
+
+A client that waits for messages without a group, as `watch` does, can be a worker or an observer.
+While it is connected, its card gets the requests that no other agent fits. Only the leader's memory
+has this fact, so after a failover it counts from the next FETCH.
 """
 
 from __future__ import annotations

@@ -15,6 +15,10 @@ Checks come in no particular order, but the turns of a conversation and the task
 keep theirs. So no check takes its task from a gone agent. It starts an *evacuation*, which moves
 all waiting tasks of that agent, the oldest first. An exclusion starts one too, because the workers
 of the excluded agent would take the tasks before their checks.
+
+Only a task that should move causes a search, as for AGENT.ROUTE, with the grants that its author
+has now. Tasks with the same request share one search, and spread over its result. An evacuation is
+only in memory; if it is lost, the next check starts another.
 """
 
 from __future__ import annotations

@@ -8,6 +8,12 @@ its best ability. With a model, this is
     - handicaps for a card with examples, for a long request, and for another language than English
 
 Without a model, only the words count. `python -m bench.routing` measures both.
+
+The mean is computed at query time, for the nearest cards. It is more accurate than the nearest
+example, and leaves the index unchanged.
+
+Each case with a handicap is closer to unrelated texts than a short English request is to one
+sentence.
 """
 
 from __future__ import annotations

@@ -6,6 +6,13 @@ chance, some unlike agent usually has nearly the same score. So the confidence a
 agents share one lead, so more instances of an agent never lower its confidence.
 
 This module needs no numpy.
+
+A logistic curve maps the best score and the lead to the confidence. The bonus for the lead is
+limited, so that a strong score stays sufficient.
+
+Equally fit agents need close scores, similar abilities, and the same numbers, directions and
+request words (details.py). Scores alone would not do, because an ambiguous request is equally close
+to agents that cannot replace each other.
 """
 
 from __future__ import annotations

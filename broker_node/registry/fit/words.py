@@ -2,6 +2,8 @@
 
 The weight of a word depends on how rare it is in English, and not in the registry: so it is the
 same for two agents and for thousands, on every broker, and whatever agents are hidden.
+
+Frequencies among three agents would mean nothing, and brokers would have to exchange them.
 """
 
 from __future__ import annotations
