@@ -11,6 +11,9 @@ registering again.
 
 After each change, the registry calls `settle`, and registers the card that it returns.
 docs/design/liveness.md#instances has the rules.
+
+With several instances, each has a row with its registration, which counts for the quota. So a
+rollback restores the older card without a request. Only the report of the primary is stored.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ This module does not decide when an agent is offline. `Agent.expect_heartbeat` d
 instances of a roster `Instance.runs_until_ms`: after HEARTBEATS_MISSED_MAX intervals. A lease
 lapses when the first of its members would (`plan`), so that their deadlines return in time.
 docs/design/liveness.md has the rules.
+
+An agent that the user may no longer manage leaves the lease. If a grant replaces the owner token of
+an agent, the agent is not leased.
 """
 
 from __future__ import annotations

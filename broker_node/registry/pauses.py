@@ -1,6 +1,10 @@
 """Records the times in which this broker has not run, and so could not hear its agents.
 
 The caller passes all times. See docs/design/liveness.md#pauses.
+
+The broker reads its time at each tick and request. The `ttl` and the heartbeat timeout of each
+running instance move by the pauses since its last sign of life. The deadlines of a silent agent, or
+of one without a pulse row, stay, as after a restart. `last_seen` stays too, and nothing is written.
 """
 
 from __future__ import annotations

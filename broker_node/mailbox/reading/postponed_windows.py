@@ -14,6 +14,9 @@ windows are *postponed*: they wait here, at almost no cost, for the first of the
   them, and must not overtake it.
 
 Like a waiting FETCH, a postponed one ends with its connection and with the partition.
+
+A window is not postponed if it would restart its group, or start it elsewhere than at the earliest
+message.
 """
 
 from __future__ import annotations
