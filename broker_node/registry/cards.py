@@ -3,6 +3,9 @@ documents.
 
 A small registry has what they need in memory. A large one reads it from the store on first use, and
 then keeps it. The indexing thread adds and removes documents, and any thread may read.
+
+The store can be ahead of the index, so the checksum of the terms selects among the revisions of a
+card. Routing fails with a retryable error if none matches.
 """
 
 from __future__ import annotations

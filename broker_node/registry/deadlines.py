@@ -1,4 +1,9 @@
-"""A queue of deadlines, in which no call does work in proportion to its size."""
+"""A queue of deadlines, in which no call does work in proportion to its size.
+
+Thousands of deadlines can be due together, after a restart or when a client with many agents has
+gone. A search waits until all have had their effect. A command for one agent applies only the
+deadlines of that agent, so nobody sees one that has expired.
+"""
 
 from __future__ import annotations
 

@@ -94,6 +94,9 @@ def query_texts(query: str) -> list[str]:
 
     A query that describes two tasks is not similar to the agents for either task, but its clauses
     are.
+
+    Clauses are the parts between full stops, commas, `and` and `then`. They end at the punctuation
+    of each script, since some have no spaces.
     """
     whole = query[:QUERY_CHARS_MAX].strip()
     clauses = [clause.strip() for clause in _CLAUSE_END.split(whole)]

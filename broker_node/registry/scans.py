@@ -3,6 +3,14 @@
 The work is a scan (broker_node/base/scans.py) that yields its cost after each step. The unit of
 the cost is about a microsecond, so the rows of one turn are about a millisecond. See
 docs/design/registry.md#steps.
+
+One step handles 128 agents of a filter, a sort or a merge, one agent of a page, up to 64 candidates
+of a routed request, 16 deadlines, or one result of a thread. A request spends its first 1.5 ms at
+once, so a small search or a routed message never queues, and counts as its client's input. Beyond
+1,000 unfinished scans of a user, the next one runs without a pause.
+
+Above 256 agents, tantivy searches on a thread, without the interpreter lock. That is not the thread
+of the model, which can wait for a service.
 """
 
 from __future__ import annotations

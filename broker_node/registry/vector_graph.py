@@ -4,6 +4,11 @@ query.
 hnswlib may crash or raise if a program searches an index that is empty or growing, or requests more
 rows than the index contains. This module prevents that. See
 docs/design/registry.md#large-registries.
+
+hnswlib stores four bytes per dimension, more than the rest of a card, so the graph gets only the
+principal components. Its candidates are scored with all dimensions, and rows that it lacks are
+scanned. It is rebuilt when a quarter of the vectors have been removed, or when the index has
+doubled and the components fit the new vectors poorly.
 """
 
 from __future__ import annotations

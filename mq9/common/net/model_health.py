@@ -2,6 +2,10 @@
 
 Services report the same problem in many ways, and different problems in the same way. So a probe
 with a fixed harmless text decides. See docs/design/registry.md#model-services.
+
+If the probe fails, and nothing else succeeds meanwhile, the service is down. If it fails while
+other requests succeed, or meets a recent rate limit, the service is busy. If it works, the content
+is the cause, unless other requests have outlasted the same overload.
 """
 
 from __future__ import annotations
