@@ -3,6 +3,15 @@
 The broker keeps nothing between two requests of a client. The cursor says in which change log and
 at which position the client is, and on which page of a snapshot. docs/design/watching.md has the
 rules and their reasons.
+
+The first page of a snapshot records the end of the log as the position of the cursor. After the
+last page, the client gets all changes from that position on. A change during the snapshot can
+therefore arrive twice, but is never lost. A page needs every slot exactly once. Otherwise the reply
+is UNAVAILABLE, because a client would take a missing agent for a removed one.
+
+A request without a visible change waits at the broker of its client, which looks at it four times a
+second, and checks its grants again. A connection that moves or drains gets UNAVAILABLE for its
+waiting requests, and repeats them.
 """
 
 from __future__ import annotations
