@@ -58,6 +58,7 @@ class RecordedReplies:
         # By key. The references are weak, because a request can be dropped with its connection.
         self.running: WeakValueDictionary[bytes, Execution] = WeakValueDictionary()
         self._mailboxes = mailboxes
+        self._window_ms = 1000 * mailboxes.settings.dedup_window_s
         self._staged: dict[bytes, bytes] = {}  # The replies whose commit has not returned, by key.
 
     def find(self, execution: Execution) -> bytes | None:
@@ -84,7 +85,7 @@ class RecordedReplies:
         nonce = secrets.token_bytes(_NONCE_BYTES)
         content = nonce + AESGCM(execution.secret).encrypt(nonce, reply, None)
         backend.commit.batch.put(Table.STEP, key, with_checksum(key, content))
-        until_ms = mailboxes.clock.wall_ms() + backend.writer.dedup_window_ms
+        until_ms = mailboxes.clock.wall_ms() + self._window_ms
         backend.put_expiry(until_ms, ExpiryKind.REPLY, key)
         self._staged[key] = reply
         backend.commit.then(self._on_committed, key)

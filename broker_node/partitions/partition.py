@@ -50,6 +50,7 @@ from broker_node.mailbox.routing.pins import Pins
 from broker_node.mailbox.tasks.answers import Answers
 from broker_node.mailbox.tasks.claims import Claims
 from broker_node.mailbox.tasks.eviction import Eviction
+from broker_node.mailbox.tasks.labels import holder_of
 from broker_node.mailbox.tasks.pressure import EvictionPolicy
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.writing.dead_letters import DeadLetters
@@ -171,6 +172,9 @@ class Partition:
         self.groups = GroupStore(self.reader)
         self.fetcher = Fetcher(self.mailboxes, self.groups, self._timer.call_when_served, self)
         self.ack_processor = AckProcessor(self.mailboxes, self.fetcher)
+        for backend in (self.durable, self.memory):
+            backend.readers, backend.audit = self.fetcher, self.audit
+            backend.check_fixed_tags = self.groups.fixed_tags.on_changed
 
         # mailbox/archive/.
         self.archiver = Archiver(self.mailboxes, host.archive_pace)
@@ -180,19 +184,10 @@ class Partition:
         self.deleter = MessageDeleter(self.mailboxes, self.archiver, self.fetcher.on_capacity)
         self.retention = Retention(self.mailboxes, self.groups, self.deleter, host.archive_pace)
         self.writer = MessageWriter(self.mailboxes, self.fetcher, self.deleter, self.retention)
-        # `MixedSends` serves all partitions, and reaches the writer through a mailbox's backend.
-        self.durable.writer = self.memory.writer = self.writer
         self.delay_queue = DelayQueue(
             self.mailboxes, self.writer, self.on_task_due, self.on_task_replaced
         )
-        self.transfers = Transfers(
-            self.writer,
-            self.delay_queue,
-            self._owner,
-            self.on_task_received,
-            self.on_note,
-            self.awaited,
-        )
+        self.transfers = Transfers(self.writer, self.delay_queue, self._owner, self, self.awaited)
         self._id_mover = IdMover(self.mailboxes)
         self.replies = RecordedReplies(self.mailboxes)
 
@@ -656,6 +651,10 @@ class Partition:
     ) -> StoredMessage | None:
         """A FETCH has reached a task's message. Lease and return it if the group gets it now."""
         return self.tasks.lease(mailbox, group, delivery, message, lease)
+
+    def is_task_id_held(self, mailbox: Mailbox, idempotency_id: bytes) -> bool:
+        """Return whether a task holds this id, so that another one would be a duplicate."""
+        return holder_of(mailbox, idempotency_id, self.clock.wall_ms()) is not None
 
     def on_task_received(self, transfer: Transfer, mailbox: Mailbox, msg_id: int) -> None:
         """A transfer opens a task here, belongs to one, or is the dead letter of one."""

@@ -79,6 +79,15 @@ class Fairness:
         if self.places is not None:
             self.places.release(msg_ids)
 
+    def key_of_place(self, msg_id: int, default: bytes) -> bytes:
+        """Return the digest of the key whose place the message has, or `default`."""
+        return default if self.places is None else self.places.holders.get(msg_id, default)
+
+    def offer_place(self, digest: bytes) -> None:
+        """Pass a place that a suspended task has given up to the next message of its key."""
+        if self.places is not None:
+            self.places.offer(digest)
+
     def _on_free(self, digest: bytes) -> None:
         for rotations in self.rotations.values():
             rotations.unblock(digest)
@@ -130,7 +139,9 @@ class FairTaker:
 
     def fairness_of(self, mailbox: Mailbox, group: Group) -> Fairness:
         """Return the fairness state of a group, with places for the current `key_limit`."""
-        fair = group.fair = group.fair or Fairness(partial(self._steps.wake, mailbox))
+        fair = group.fair
+        if not isinstance(fair, Fairness):
+            fair = group.fair = Fairness(partial(self._steps.wake, mailbox))
         fair.apply_key_limit(mailbox, group)
         return fair
 

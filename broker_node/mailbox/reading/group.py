@@ -89,7 +89,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from itertools import filterfalse, repeat, zip_longest
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 from sortedcontainers import SortedList
@@ -112,7 +112,6 @@ from mq9.errors import error
 from mq9.protocol.message import Fetched
 
 if TYPE_CHECKING:
-    from broker_node.mailbox.reading.fair_taker import Fairness
     from broker_node.mailbox.reading.pace import Pace
     from broker_node.mailbox.reading.parking import ParkedMembers
 
@@ -239,6 +238,21 @@ class AckChanges(msgspec.Struct):
     is_group_changed: bool = False  # The GROUP row must be stored.
 
 
+class FairState(Protocol):
+    """What others need of a group's state for fair keys and limits. fair_taker.py owns it."""
+
+    ended: int  # How many messages have ended.
+
+    def on_ended(self, msg_ids: list[int]) -> None:
+        """These messages are acknowledged or gone."""
+
+    def key_of_place(self, msg_id: int, default: bytes) -> bytes:
+        """Return the digest of the key whose place of `key_limit` the message has, or `default`."""
+
+    def offer_place(self, digest: bytes) -> None:
+        """A suspended task has given up its place of the key with this digest."""
+
+
 class Group:
     """The cursors, deliveries and leases of one consumer group. See the module docstring."""
 
@@ -285,7 +299,7 @@ class Group:
         self.tags: tuple[bytes, ...] = ()  # See `GroupRow.tags`.
         self.group_id = group_id  # Names the group in the keys of its ACKED and DELIVERY rows.
         self.is_loaded = False  # It comes from the store, so an earlier leader may have used it.
-        self.fair: Fairness | None = None  # Only with fair keys or limits.
+        self.fair: FairState | None = None  # Only with fair keys or limits.
         self.filters: Filters | None = None  # Only after a request with tags.
         self.parked: ParkedMembers | None = None  # Only while a request is parked.
         self.pace: Pace | None = None  # Only with `rate_limit`.

@@ -24,7 +24,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import filterfalse
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from broker_node.base.line import Kind, Line
 from broker_node.mailbox.model import Mailbox
@@ -32,7 +32,6 @@ from broker_node.mailbox.reading.delivery import Delivery, Lease
 from broker_node.mailbox.reading.fetch_batch import LongPoll
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import ALL_TIERS
-from broker_node.mailbox.reading.reader import MessageReader
 from broker_node.storage.layout import TIERS
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import SCAN_ROWS
@@ -54,6 +53,18 @@ def kind_of(poll: LongPoll) -> Kind:
     """Return what decides which messages a request gets, except the name of its worker."""
     params = poll.params
     return params.group, params.tags, params.tiers, params.release, params.shares
+
+
+class TagReader(Protocol):
+    """Reads the tags of messages, joined with commas. Can raise NotLoaded or StorageError."""
+
+    def tags_of(self, mailbox: Mailbox, tier: int, msg_id: int) -> bytes | None:
+        """Return the tags of one message, or None if it no longer exists."""
+
+    def tags_between(
+        self, mailbox: Mailbox, after_id: int, until_id: int
+    ) -> set[tuple[int, bytes]]:
+        """Return the tier and the tags of the live messages after one id and up to another."""
 
 
 class _Place(NamedTuple):
@@ -192,7 +203,7 @@ class Parking:
         has_new = bool(self._by_tag) and self._read_id < self._mailbox.visible_id
         return has_new or bool(self.available)
 
-    def read_new(self, reader: MessageReader) -> None:
+    def read_new(self, reader: TagReader) -> None:
         """Read the next new or available messages once, and unpark the requests for their tags."""
         while self.available:
             self._read_available(reader, *self.available.pop())
@@ -200,7 +211,9 @@ class Parking:
             return
         until_id = min(self._mailbox.visible_id, self._read_id + SCAN_ROWS)
         try:
-            matching = self._find_matching(reader, until_id)
+            matching = self._waiting_for(
+                reader.tags_between(self._mailbox, self._read_id, until_id)
+            )
         except (NotLoaded, StorageError):
             # Each request waits for the download itself, or gets the error.
             matching = {poll for polls in self._by_tag.values() for poll in polls}
@@ -209,28 +222,17 @@ class Parking:
         self._read_id = until_id
 
     def _read_available(
-        self, reader: MessageReader, members: ParkedMembers, delivery: Delivery
+        self, reader: TagReader, members: ParkedMembers, delivery: Delivery
     ) -> None:
-        now_ms = reader.mailboxes.clock.wall_ms()
         try:
-            message = reader.read(self._mailbox, delivery.tier, delivery.msg_id, now_ms)
+            tags = reader.tags_of(self._mailbox, delivery.tier, delivery.msg_id)
         except (NotLoaded, StorageError):
-            message = None
-        if message is None:
+            tags = None
+        if tags is None:
             members.unpark_tagged()  # A search forgets the message, loads it, or gets the error.
             return
-        for poll in self._waiting_for({(delivery.tier, message.tags)}) & members.tagged:
+        for poll in self._waiting_for({(delivery.tier, tags)}) & members.tagged:
             self.unpark(poll)
-
-    def _find_matching(self, reader: MessageReader, until_id: int) -> set[LongPoll]:
-        tag_lists: set[tuple[int, bytes]] = set()
-        for tier in range(TIERS):
-            for _, _, message, _ in reader.tier(self._mailbox, tier, self._read_id, until_id):
-                if isinstance(message, NotLoaded):
-                    raise message
-                if message is not None:
-                    tag_lists.add((tier, message.tags))
-        return self._waiting_for(tag_lists)
 
     def _waiting_for(self, tag_lists: set[tuple[int, bytes]]) -> set[LongPoll]:
         """Return the parked requests that match a message with one of these tiers and tags."""

@@ -127,6 +127,24 @@ class MessageReader:
             row = pack_message(row_key, old.message)
         return None if row is None else self.live(mailbox, row_key, row, now_ms)
 
+    def tags_of(self, mailbox: Mailbox, tier: int, msg_id: int) -> bytes | None:
+        """Return the tags of one message, or None if it no longer exists."""
+        message = self.read(mailbox, tier, msg_id, self.mailboxes.clock.wall_ms())
+        return None if message is None else message.tags
+
+    def tags_between(
+        self, mailbox: Mailbox, after_id: int, until_id: int
+    ) -> set[tuple[int, bytes]]:
+        """Return the tier and the tags of the live messages after one id and up to another."""
+        found: set[tuple[int, bytes]] = set()
+        for tier in range(TIERS):
+            for _, _, message, _ in self.tier(mailbox, tier, after_id, until_id):
+                if isinstance(message, NotLoaded):
+                    raise message
+                if message is not None:
+                    found.add((tier, message.tags))
+        return found
+
     def tier(
         self,
         mailbox: Mailbox,

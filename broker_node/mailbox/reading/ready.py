@@ -7,7 +7,7 @@ from itertools import chain
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.delivery import READY, Delivery
 from broker_node.mailbox.reading.fair_index import digest_of, has_keys_after
-from broker_node.mailbox.reading.fair_taker import FairTaker
+from broker_node.mailbox.reading.fair_taker import Fairness, FairTaker
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.key_places import KeyPlaces
 from broker_node.mailbox.reading.key_rotation import KeyRotation
@@ -19,16 +19,18 @@ from mq9.errors import NotLoaded
 
 def has_ready(mailbox: Mailbox, group: Group, fair: FairTaker) -> bool:
     """Whether the group has a returned or new message that `key_limit` permits."""
-    places = None
+    fairness = places = None
     if mailbox.definition.key_limit or group.fair is not None:
-        places = fair.fairness_of(mailbox, group).places
+        fairness = fair.fairness_of(mailbox, group)
+        places = fairness.places
     for cursor in group.tiers:
         for _, delivery in cursor.ready:
             if delivery.state == READY and _may_get_place(mailbox, places, delivery):
                 return True
     try:
         return any(
-            count and _has_unread(mailbox, group, tier) for tier, count in enumerate(mailbox.counts)
+            count and _has_unread(mailbox, group, fairness, tier)
+            for tier, count in enumerate(mailbox.counts)
         )
     except NotLoaded:
         return True  # A block of the archive follows the position of the group.
@@ -43,9 +45,9 @@ def _may_get_place(mailbox: Mailbox, places: KeyPlaces | None, delivery: Deliver
     return not places.is_full(digest) or places.held.count(digest) > 0
 
 
-def _has_unread(mailbox: Mailbox, group: Group, tier: int) -> bool:
+def _has_unread(mailbox: Mailbox, group: Group, fair: Fairness | None, tier: int) -> bool:
     """Whether the group can get a message of this tier that it has not reached yet."""
-    cursor, fair = group.tiers[tier], group.fair
+    cursor = group.tiers[tier]
     if fair is not None:
         if tier not in fair.rotations and has_keys_after(mailbox, tier, cursor.last_delivered_id):
             fair.rotations[tier] = KeyRotation(mailbox, group, tier)

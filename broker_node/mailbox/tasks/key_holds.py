@@ -64,5 +64,5 @@ def release_place(mailbox: Mailbox, task: Task) -> None:
     name, digest = task.record.release_key()
     HeldPlaces(mailbox, name).change(digest, task.id, is_held=False)
     group = mailbox.groups.get(name)
-    if group is not None and group.fair is not None and group.fair.places is not None:
-        group.fair.places.offer(digest)
+    if group is not None and group.fair is not None:
+        group.fair.offer_place(digest)

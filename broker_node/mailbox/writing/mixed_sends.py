@@ -83,7 +83,6 @@ class MixedSends:
         self._clock = host.clock
         self._counters = host.counters
         self._ids = IdempotencyIds(host.clock, host.owner)
-        self._has_audit = bool(host.settings.audit_retention_s)
         self._window_ms = 1000 * host.settings.dedup_window_s
         self._capacity = CapacityLimits(host)
 
@@ -129,10 +128,8 @@ class MixedSends:
         if not mailboxes:
             return 0
         backend, part = mailboxes[0].backend, burst[: len(mailboxes)]
-        if self._has_audit:
-            audit = backend.writer.mailboxes.audit
-            if audit is not None:
-                audit.add_sends(sender.actor, mailboxes, msg_ids, part)
+        if backend.audit is not None:
+            backend.audit.add_sends(sender.actor, mailboxes, msg_ids, part)
         backend.commit.then(self._on_stored, mailboxes, msg_ids, now_ms, part, done)
         # `then` counts the whole part as one change, so limit the size of the batch here.
         if len(backend.commit.batch.tables[_MESSAGE]) > ROWS_MAX:
@@ -208,9 +205,9 @@ class MixedSends:
                     plain = StoredMessage(
                         create_ms, 0, message.header, b"", b"", message.reply, message.payload
                     )
-                    mailbox.backend.writer.fetcher.on_stored(mailbox, msg_id, plain)
+                    mailbox.backend.readers.on_stored(mailbox, msg_id, plain)
                 elif mailbox.waiters.long_polls or mailbox.waiters.has_subscribers:
-                    mailbox.backend.writer.fetcher.wake(mailbox)
+                    mailbox.backend.readers.wake(mailbox)
         if failure is None:
             self._counters.sends += len(part)
         done(failure, msg_ids, part)

@@ -35,9 +35,8 @@ def mark_replaced(
         delivery = group.separate_by_id().get(msg_id) if group.leases else None
         if delivery is None or delivery.state != LEASED or is_replaced(group, msg_id):
             continue
-        places = group.fair.places if group.fair is not None else None
         stored = group.stored.setdefault(msg_id, StoredDelivery(delivery.tier, delivery.count))
-        stored.replaced = digest if places is None else places.holders.get(msg_id, digest)
+        stored.replaced = digest if group.fair is None else group.fair.key_of_place(msg_id, digest)
         running.append((group, delivery))
     if running and groups.reader.mailboxes.owner.feature_level >= REPLACED_FILES:
         groups.reader.mailboxes.large_objects.keep(mailbox, msg_id, is_kept=True)

@@ -56,7 +56,6 @@ import msgspec
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.mailbox.awaited import AwaitedMailboxes, Resume
 from broker_node.mailbox.model import Definition, Mailbox, StorageBackend, Transfer
-from broker_node.mailbox.tasks.labels import holder_of
 from broker_node.mailbox.writing.admission import Offer, admit, from_transfer
 from broker_node.mailbox.writing.delay_queue import DelayQueue
 from broker_node.mailbox.writing.files import HOLD_ENDS
@@ -196,6 +195,19 @@ class RemoteRelatives(Protocol):
     def close(self) -> None: ...
 
 
+class TaskReceiver(Protocol):
+    """Takes the transfers that concern a task. The partition passes them on to tasks/."""
+
+    def is_task_id_held(self, mailbox: Mailbox, idempotency_id: bytes) -> bool:
+        """Return whether a task holds this id, so that another one would be a duplicate."""
+
+    def on_task_received(self, transfer: Transfer, mailbox: Mailbox, msg_id: int) -> None:
+        """A message with an `opening` or a `receipt` is staged. Called in its atomic block."""
+
+    def on_note(self, backend: StorageBackend, address: bytes, note: bytes) -> None:
+        """A note for this address has arrived. Called in an atomic block."""
+
+
 class Transfers:
     """Sends and receives the transfers of one partition."""
 
@@ -204,23 +216,17 @@ class Transfers:
         writer: MessageWriter,
         delay_queue: DelayQueue,
         owner: TransferOwner,
-        on_task: Callable[[Transfer, Mailbox, int], None],
-        on_note: Callable[[StorageBackend, bytes, bytes], None],
+        tasks: TaskReceiver,
         awaited: AwaitedMailboxes,
     ) -> None:
-        """Open the transfers of a partition, and resume those that its store still has.
-
-        `on_task` is called with the msg_id, in the atomic block that stores a message with an
-        `opening` or a `receipt`. `on_note` gets an address and a note for it, in an atomic block.
-        """
+        """Open the transfers of a partition, and resume those that its store still has."""
         self.is_closed = False
         self.outbox: RemoteMailboxes | None = None  # None without peers
         self.relatives: RemoteRelatives | None = None  # None without peers
         self._writer = writer
         self.delay_queue = delay_queue
         self._owner = owner
-        self._on_task = on_task
-        self._on_note = on_note
+        self._tasks = tasks
         self._awaited = awaited
         self._mailboxes = writer.mailboxes
         self._shard = self._mailboxes.durable.shard
@@ -874,7 +880,7 @@ class Transfers:
             self.relatives.on_transfer(transfer)
         elif transfer.note:
             try:
-                self._on_note(backend, transfer.address, transfer.note)
+                self._tasks.on_note(backend, transfer.address, transfer.note)
             except StorageError as failure:
                 if self._is_intact_elsewhere(failure):
                     raise
@@ -904,10 +910,9 @@ class Transfers:
         accept = self.delay_queue.accept if transfer.delay_ms else self._writer.accept
         last_id_before = mailbox.last_id
         try:
-            if transfer.opening is not None:
-                now_ms = self._mailboxes.clock.wall_ms()
-                if holder_of(mailbox, transfer.idempotency_id, now_ms):
-                    return False  # A task already has this id.
+            opens_task = transfer.opening is not None
+            if opens_task and self._tasks.is_task_id_held(mailbox, transfer.idempotency_id):
+                return False
             delayed_id = accept(mailbox, message)
         except StorageError as failure:
             # The row of its key or of its idempotency id is corrupt, so store it without these.
@@ -924,7 +929,7 @@ class Transfers:
             link_key = message_link_key(mailbox.id, delayed_id or mailbox.last_id)
             self._objects.attach(mailbox, link_key, transfer.link)
         if transfer.opening is not None or transfer.receipt is not None:
-            self._on_task(transfer, mailbox, delayed_id or mailbox.last_id)
+            self._tasks.on_task_received(transfer, mailbox, delayed_id or mailbox.last_id)
         return True
 
 
