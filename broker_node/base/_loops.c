@@ -566,7 +566,7 @@ static PyObject *pack_states(PyObject *module, PyObject *arguments) {
 /* --- stage_part ------------------------------------------------------------------------------- */
 
 #define ID_ENTRY_BYTES                                                                             \
-    25 /* see ENTRY and ENTRIES_MAX in broker_node/mailbox/writing/idempotency.py */
+    25 /* see ENTRY and ENTRIES_MAX in broker_node/mailbox/idempotency.py */
 #define ID_ENTRIES_MAX 128
 
 static Slots definition_slots = {{"owner_hash"}};
@@ -726,7 +726,7 @@ static int stage_message(Staging *staging, PyObject *mailbox, PyObject *fields[3
     for (int i = 0; i < 3; i++) size += PyBytes_GET_SIZE(fields[i]);
     for (int tier = 0; tier < TIERS; tier++) messages += numbers[COUNTS + tier];
     if (numbers[EXPIRES_MS] <= staging->now_ms || numbers[LAST_MS] > staging->now_ms) return 0;
-    /* `CapacityLimits.left` in broker_node/mailbox/writing/capacity.py */
+    /* `CapacityLimits.left` in broker_node/mailbox/capacity.py */
     if (messages >= staging->messages_max || numbers[SIZE_BYTES] + size > part->bytes_max) return 0;
     if (PyBytes_GET_SIZE(fields[1])) {
         int result = stage_id(staging, mailbox, fields[1], numbers[ID], msg_id);

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final, Protocol
 from weakref import ref
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.holders import Holders
 from broker_node.mailbox.reports.description import summarize
+from broker_node.mailbox.shared.holders import Holders
 from broker_node.mailbox.writing.mixed_sends import MixedSends
 from broker_node.partitions.partition import Partition
 from broker_node.registry.clients import OnMailboxOwner

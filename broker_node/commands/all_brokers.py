@@ -12,8 +12,8 @@ import msgspec
 
 from broker_node.base.callbacks import Done
 from broker_node.commands.routing.in_flight import RoutedInFlight
-from broker_node.mailbox.reports.flows import OnFlows
-from broker_node.mailbox.reports.listing import Listed, Page
+from broker_node.mailbox.listing import Listed, Page
+from broker_node.mailbox.shared.flows import OnFlows
 from broker_node.mailbox.writing.mixed_sends import MixedSends
 from broker_node.mailbox.writing.transfers import ReplyDone
 from broker_node.registry.clients import OnMailboxOwner, Registrant

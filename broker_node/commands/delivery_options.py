@@ -8,7 +8,7 @@ import msgspec
 
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Definition
-from broker_node.mailbox.writing.dead_letters import needs_of
+from broker_node.mailbox.operations.dead_letters import needs_of
 from mq9.common.config import limits
 from mq9.common.config.features import ATTEMPT_LIMITS, FAIR_KEYS, TASK_LABELS
 from mq9.errors import error

@@ -14,7 +14,7 @@ import msgspec
 
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.group_store import FetchParams
+from broker_node.mailbox.state.fetch_request import FetchParams
 from broker_node.registry.clients import DISCONNECTED
 from broker_node.storage.layout import TIERS
 from mq9.common.config.limits import ACK_WAIT_MS_MAX

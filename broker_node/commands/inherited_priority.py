@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from broker_node.commands.request import Request
 from broker_node.commands.send_items import payload_bytes
-from broker_node.mailbox.tasks.task_options import TaskOptions
+from broker_node.mailbox.state.task_options import TaskOptions
 from mq9.protocol.address import public_address
 from mq9.protocol.priority import NAMES, tier_of
 from mq9.protocol.requests import SendItem

@@ -21,8 +21,8 @@ import msgspec
 from broker_node.commands.content import TaskScreening, mark_task
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.joined_parts import NO_LABEL, Label
-from broker_node.mailbox.tasks.output import Hold, Output, Part
+from broker_node.mailbox.shared.joined_parts import NO_LABEL, Label
+from broker_node.mailbox.shared.output import Hold, Output, Part
 from broker_node.mailbox.writing.screening import lines_for
 from mq9.common.config.limits import (
     OUTPUT_HELD_PARTS_MAX,

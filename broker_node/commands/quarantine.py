@@ -13,8 +13,8 @@ from typing import Final, Protocol
 from broker_node.access.control import Need
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Definition, Mailbox
+from broker_node.mailbox.state.task_record import Task
 from broker_node.mailbox.tasks.reviews import HELD_REASON
-from broker_node.mailbox.tasks.task_store import Task
 from broker_node.mailbox.writing.admission import NewMessage, Offer, admit, admit_all
 from broker_node.mailbox.writing.screening import lines_for
 from broker_node.partitions.partition import Partition

@@ -1,7 +1,7 @@
 """Finds and checks the objects that a request names in the headers mq9-object and mq9-files.
 
 With mq9-object, the message, result or snapshot is only a *reference* in JSON to an uploaded object
-(mailbox/writing/files.py). Readers follow the reference, but the broker keeps the object in the
+(mailbox/files.py). Readers follow the reference, but the broker keeps the object in the
 header, and the content policy reads that one. Invariant: both name the same object.
 
 mq9-files lists further objects, to which references inside a value point.

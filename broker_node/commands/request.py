@@ -35,9 +35,9 @@ from broker_node.commands.audit import Audit
 from broker_node.commands.routing.judge import Judge
 from broker_node.mailbox.audit_log import AuditEvent, trace_id_in
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.delivery import NO_CONNECTION
 from broker_node.mailbox.recorded_replies import Execution
-from broker_node.mailbox.tasks.approvals import CLAIM_HEADER, claim_in_body, is_claim
+from broker_node.mailbox.state.approvals import CLAIM_HEADER, claim_in_body, is_claim
+from broker_node.mailbox.state.delivery import NO_CONNECTION
 from broker_node.partitions.partition import Partition
 from broker_node.partitions.partition_part import Parts
 from broker_node.pubsub.client import Client

@@ -7,7 +7,7 @@ stages are a chain of callbacks:
 1. An item for a capability gets its address (routing/items.py).
 2. Each item becomes an `Offer` (`offer_of`).
 3. The offers get their objects and files, and pass `admit` (`admit_with_objects`).
-4. The admitted messages become transfers, which mailbox/writing/sends.py stages with the change.
+4. The admitted messages become transfers, which mailbox/operations/sends.py stages with the change.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from broker_node.commands.routing.items import ItemRouter, RoutedItem
 from broker_node.commands.routing.need import is_for_capability
 from broker_node.commands.send_items import has_line_end, headers_block, item_payload
 from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
+from broker_node.mailbox.operations.sends import without_delay
 from broker_node.mailbox.tasks.copies import OF_TASK_LINE
 from broker_node.mailbox.writing.admission import (
     SENDS,
@@ -37,7 +38,6 @@ from broker_node.mailbox.writing.admission import (
     copy_for_session,
     prepare,
 )
-from broker_node.mailbox.writing.sends import without_delay
 from mq9.common.config.limits import SENDS_MAX, TASK_FILES_MAX
 from mq9.errors import Mq9Error, error
 from mq9.protocol.address import new_secret, split_token

@@ -19,8 +19,7 @@ from broker_node.base.subjects import DONE_PREFIX
 from broker_node.commands.request import Permission, Request
 from broker_node.mailbox.audit_log import AuditEvent, name_of
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.fetch_batch import Credit, Window
-from broker_node.mailbox.reading.group_store import FetchParams
+from broker_node.mailbox.state.fetch_request import Credit, FetchParams, Window
 from broker_node.partitions.partition import Partition
 from broker_node.pubsub.client import Client
 from mq9.common.config.features import OPEN_WINDOWS, WINDOWS

@@ -83,6 +83,8 @@ from broker_node.mailbox.audit_log import name_of as audited_name
 from broker_node.mailbox.context.entries import NewEntry, RemoteHistory
 from broker_node.mailbox.context.screening import screen_context
 from broker_node.mailbox.eviction_log import Evicted
+from broker_node.mailbox.listing import MailboxFilter
+from broker_node.mailbox.listing import Page as ListPage
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import (
     EMPTY_STATE,
@@ -97,16 +99,18 @@ from broker_node.mailbox.model import (
     TaskOpening,
     Transfer,
 )
+from broker_node.mailbox.operations.dead_letters import MOVES
+from broker_node.mailbox.operations.sends import AtomicSends
 from broker_node.mailbox.quota_use import ResourceUse
 from broker_node.mailbox.reading.ack_processor import Outcome
-from broker_node.mailbox.reading.delivery import Delivery
-from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.reading.group_store import ALL_TIERS, FROM_ID, FetchParams
 from broker_node.mailbox.reading.taker import MAX_DELIVER
-from broker_node.mailbox.reports.listing import MailboxFilter
-from broker_node.mailbox.reports.listing import Page as ListPage
 from broker_node.mailbox.reports.waiting import Obstacle
-from broker_node.mailbox.tasks.approvals import BY_PEER, BY_TASK_TOKEN, marked
+from broker_node.mailbox.staged_rows import read_row, stage_rows
+from broker_node.mailbox.state.approvals import BY_PEER, BY_TASK_TOKEN, marked
+from broker_node.mailbox.state.delivery import Delivery
+from broker_node.mailbox.state.fetch_request import ALL_TIERS, FROM_ID, FetchParams
+from broker_node.mailbox.state.group import Group
+from broker_node.mailbox.state.task_record import Task
 from broker_node.mailbox.tasks.copies import begin_sweep
 from broker_node.mailbox.tasks.labels import identity_of
 from broker_node.mailbox.tasks.new_questions import (
@@ -125,7 +129,6 @@ from broker_node.mailbox.tasks.notes import (
     Report,
     decode_note,
 )
-from broker_node.mailbox.tasks.task_store import Task
 from broker_node.mailbox.tasks.tree import Node
 from broker_node.mailbox.writing.admission import (
     ALL_USES,
@@ -144,11 +147,8 @@ from broker_node.mailbox.writing.admission import (
     prepare,
     stored_options,
 )
-from broker_node.mailbox.writing.dead_letters import MOVES
 from broker_node.mailbox.writing.screening import find as find_in_offers
 from broker_node.mailbox.writing.screening import search_ahead
-from broker_node.mailbox.writing.sends import AtomicSends
-from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter, stage_plain
 from broker_node.monitor.pages import Page, Query, Server
 from broker_node.monitor.pages import name_of as broker_name

@@ -19,9 +19,9 @@ from broker_node.base.loops import (
     stream_messages,
 )
 from broker_node.base.subjects import JS_API_PREFIX, JS_FLOW_PREFIX, JS_REQUESTS
+from broker_node.mailbox.idempotency import NewIds
 from broker_node.mailbox.model import HIDDEN_STREAM, MessageRef
 from broker_node.mailbox.reading.reader import MessageReader
-from broker_node.mailbox.writing.idempotency import NewIds
 from broker_node.mailbox.writing.writer import ROWS_MAX
 from broker_node.partitions.disk_move import DiskMove
 from broker_node.storage.commit import Commit

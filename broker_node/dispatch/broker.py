@@ -76,13 +76,13 @@ from broker_node.dispatch.judge_link import BrokerJudgeLink
 from broker_node.dispatch.referee_tasks import RefereeTasks
 from broker_node.dispatch.standalone import Standalone
 from broker_node.mailbox.accounts import open_accounts
-from broker_node.mailbox.context.histories import Histories
 from broker_node.mailbox.disk_space import DiskSpace
 from broker_node.mailbox.host import ArchivePace, PartitionHost, PartitionOwner
-from broker_node.mailbox.reading.waits import WaitLimiter
-from broker_node.mailbox.reports.flows import Flows
 from broker_node.mailbox.reports.lag_reporter import Backlog, LagReporter
-from broker_node.mailbox.tasks.live_outputs import LiveOutputs
+from broker_node.mailbox.shared.flows import Flows
+from broker_node.mailbox.shared.histories import Histories
+from broker_node.mailbox.shared.live_outputs import LiveOutputs
+from broker_node.mailbox.shared.waits import WaitLimiter
 from broker_node.partitions.history.walk import HistoryHost
 from broker_node.partitions.partition import Partition
 from broker_node.partitions.partition_part import Parts

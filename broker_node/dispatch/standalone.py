@@ -14,11 +14,11 @@ from broker_node.commands.names import uses_of
 from broker_node.commands.request import Request
 from broker_node.commands.routing.in_flight import RoutedInFlight
 from broker_node.mailbox.host import PartitionHost, PartitionOwner
+from broker_node.mailbox.listing import Listed, Page
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.description import summarize
-from broker_node.mailbox.reports.flows import OnFlows
-from broker_node.mailbox.reports.listing import Listed, Page
 from broker_node.mailbox.reports.search import find_mailboxes
+from broker_node.mailbox.shared.flows import OnFlows
 from broker_node.mailbox.writing.mixed_sends import MixedSends
 from broker_node.partitions.partition import Partition, PartOpener
 from broker_node.pubsub.client import Client

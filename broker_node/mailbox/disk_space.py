@@ -33,8 +33,8 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.audit_budget import AuditBudget
+from broker_node.mailbox.deletion_log import DeletionLog
 from broker_node.mailbox.eviction_log import EvictionLog
-from broker_node.mailbox.writing.deletion_log import DeletionLog
 from broker_node.storage.commit import Commit
 from broker_node.storage.interface import StoreStat
 from broker_node.storage.trimming import kept_bytes

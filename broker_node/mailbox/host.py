@@ -12,14 +12,14 @@ from broker_node.base.loop_hooks import LoopHooks
 from broker_node.base.scans import ScanQueue
 from broker_node.base.timers import TimerBudget
 from broker_node.mailbox.accounts import Accounts
-from broker_node.mailbox.context.histories import Histories
 from broker_node.mailbox.disk_space import DiskSpace
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.holders import Holders
-from broker_node.mailbox.reading.waits import WaitLimiter
-from broker_node.mailbox.reports.flows import Flows
-from broker_node.mailbox.routing.survey import Scout
-from broker_node.mailbox.tasks.live_outputs import LiveOutputs
+from broker_node.mailbox.shared.flows import Flows
+from broker_node.mailbox.shared.histories import Histories
+from broker_node.mailbox.shared.holders import Holders
+from broker_node.mailbox.shared.live_outputs import LiveOutputs
+from broker_node.mailbox.shared.survey import Scout
+from broker_node.mailbox.shared.waits import WaitLimiter
 from broker_node.registry.clients import OnMailboxOwner
 from broker_node.storage.archive import ArchiveReader, ObjectStore
 from broker_node.storage.memory_store import MemoryStore

@@ -14,13 +14,13 @@ from broker_node.registry.clients import DISCONNECTED, Presence
 if TYPE_CHECKING:
     from broker_node.base.timers import Timer
     from broker_node.mailbox.model import KeyedMessage
-    from broker_node.mailbox.reading.delivery import Delivery
-    from broker_node.mailbox.reading.fetch_batch import LongPoll
-    from broker_node.mailbox.reading.group import Group
-    from broker_node.mailbox.reading.parking import Parking
-    from broker_node.mailbox.tasks.task_store import Task
-    from broker_node.mailbox.tasks.task_watches import TaskWatch
-    from broker_node.mailbox.writing.staged_rows import Rows
+    from broker_node.mailbox.staged_rows import Rows
+    from broker_node.mailbox.state.delivery import Delivery
+    from broker_node.mailbox.state.fetch_request import LongPoll
+    from broker_node.mailbox.state.group import Group
+    from broker_node.mailbox.state.parking import Parking
+    from broker_node.mailbox.state.task_record import Task
+    from broker_node.mailbox.state.task_watch import TaskWatch
     from broker_node.storage.archive import Block
     from broker_node.storage.interface import Table
     from mq9.protocol.message import StoredMessage
@@ -99,7 +99,7 @@ class StagedChanges:
     blocks: dict[bytes, Block] = field(default_factory=dict)
     # The ids of deleted messages, except archived ones: see deleter.py.
     deletions: set[int] = field(default_factory=set)
-    tasks: dict[bytes, Task] = field(default_factory=dict)  # by id: see task_store.py
+    tasks: dict[bytes, Task] = field(default_factory=dict)  # by id: see tasks/task_store.py
     # The messages of new tasks, by msg_id: see staged_tasks.py.
     openings: dict[int, StoredMessage] = field(default_factory=dict)
     # The latest change of each row: see staged_rows.py.

@@ -23,10 +23,10 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from broker_node.access.stops import SHOWN_MAX
 from broker_node.base.subjects import visible_subject
-from broker_node.mailbox.reading.fetch_batch import responding_polls
 from broker_node.mailbox.reports.deadlocks import find_deadlocks
 from broker_node.mailbox.reports.description import describe, describing_rows
 from broker_node.mailbox.reports.lag_reporter import Backlog, largest_counts, total_backlog
+from broker_node.mailbox.state.fetch_request import responding_polls
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import shard_range
 from broker_node.storage.records import MailboxState, unpack_state

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.model import Mailbox, MessageRef
-from broker_node.mailbox.reading.delivery import DELAYED, Delivery
-from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.reading.group_store import FetchParams
 from broker_node.mailbox.reading.waiting import count_waiting, first_waiting, returned_to, withhold
+from broker_node.mailbox.state.delivery import DELAYED, Delivery
+from broker_node.mailbox.state.fetch_request import FetchParams
+from broker_node.mailbox.state.group import Group
 from broker_node.partitions.partition import Partition
 from broker_node.storage.records import message_size
 from mq9.protocol.headers import task_in

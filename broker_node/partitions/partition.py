@@ -33,33 +33,34 @@ from broker_node.mailbox.awaited import AwaitedMailboxes
 from broker_node.mailbox.context.context import Contexts
 from broker_node.mailbox.context.entries import ConversationEntries
 from broker_node.mailbox.host import PartitionHost
+from broker_node.mailbox.listing import Page
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import ConnectionId, Mailbox, StorageBackend, Transfer
+from broker_node.mailbox.operations.answers import Answers
+from broker_node.mailbox.operations.dead_letters import DeadLetters
+from broker_node.mailbox.operations.reclaimer import Reclaimer
+from broker_node.mailbox.operations.sends import AtomicSends
 from broker_node.mailbox.reading.ack_processor import AckProcessor
-from broker_node.mailbox.reading.delivery import Delivery, Lease
 from broker_node.mailbox.reading.fetcher import Fetcher
-from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reading.hand_over import HandOver
 from broker_node.mailbox.reading.reader import MessageReader
 from broker_node.mailbox.recorded_replies import RecordedReplies
 from broker_node.mailbox.reports.description import describe, describing_rows, summarize
-from broker_node.mailbox.reports.listing import Page
+from broker_node.mailbox.reports.load import ask_load
 from broker_node.mailbox.reports.waiting import Obstacle
 from broker_node.mailbox.routing.pins import Pins
-from broker_node.mailbox.tasks.answers import Answers
+from broker_node.mailbox.state.delivery import Delivery, Lease
+from broker_node.mailbox.state.group import Group
 from broker_node.mailbox.tasks.claims import Claims
 from broker_node.mailbox.tasks.eviction import Eviction
 from broker_node.mailbox.tasks.labels import holder_of
 from broker_node.mailbox.tasks.pressure import EvictionPolicy
 from broker_node.mailbox.tasks.tasks import Tasks
-from broker_node.mailbox.writing.dead_letters import DeadLetters
 from broker_node.mailbox.writing.delay_queue import DelayQueue
 from broker_node.mailbox.writing.deleter import MessageDeleter
 from broker_node.mailbox.writing.id_mover import IdMover
-from broker_node.mailbox.writing.reclaimer import Reclaimer
 from broker_node.mailbox.writing.retention import Retention
-from broker_node.mailbox.writing.sends import AtomicSends
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.partitions.partition_part import PartitionPart, Parts
@@ -192,7 +193,7 @@ class Partition:
         self.replies = RecordedReplies(self.mailboxes)
 
         # mailbox/tasks/ and mailbox/context/, and the changes that can concern a task.
-        self.pins = Pins(self.writer, self.transfers)
+        self.pins = Pins(self.mailboxes, self.transfers, partial(ask_load, self.writer))
         self.tasks = Tasks(self.writer, self.transfers, self.pins, host.scout)
         self.contexts = Contexts(self.writer, self.transfers, host)
         self.entries = ConversationEntries(self.writer, self.transfers, self.contexts)

@@ -6,10 +6,10 @@ from math import inf
 from typing import Final, NamedTuple
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.fetch_batch import responding_polls
-from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.ready import has_ready
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP
+from broker_node.mailbox.state.fetch_request import responding_polls
+from broker_node.mailbox.state.group import Group
 from broker_node.partitions.partition import Partition
 
 NO_GROUP: Final = ""  # stands for the first group of a mailbox that has none yet

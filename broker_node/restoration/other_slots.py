@@ -16,8 +16,8 @@ import msgspec
 from broker_node.cluster.replication.shard_log import SLOT_TABLES
 from broker_node.dispatch.extension import Extension
 from broker_node.installed import EXTENSIONS
+from broker_node.mailbox.idempotency import ENTRY
 from broker_node.mailbox.model import COUNTERS, Definition
-from broker_node.mailbox.writing.idempotency import ENTRY
 from broker_node.restoration.data_files import FileReader, FileWriter
 from broker_node.restoration.single_form import is_of_slot
 from broker_node.storage.interface import Row, Table

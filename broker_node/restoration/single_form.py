@@ -27,8 +27,8 @@ import msgspec
 from broker_node.cluster.replication.shard_log import SLOT_TABLES
 from broker_node.mailbox.accounts import AccountRow
 from broker_node.mailbox.audit_log import copy_row, time_of_row
+from broker_node.mailbox.idempotency import ENTRIES_MAX, ENTRY, last_end_ms
 from broker_node.mailbox.model import COUNTERS, Transfer
-from broker_node.mailbox.writing.idempotency import ENTRIES_MAX, ENTRY, last_end_ms
 from broker_node.restoration.data_files import FileReader, FileWriter
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import (

@@ -155,7 +155,7 @@ class TaskGroupRow(IntEnum):
     END = 2
     NAME = 3
     QUESTION = 4
-    UNUSED = 5  # see mailbox/writing/unused.py
+    UNUSED = 5  # see mailbox/unused.py
     SUBTASK_QUESTION = 6
 
 

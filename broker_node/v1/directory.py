@@ -30,7 +30,7 @@ import msgspec
 from broker_node.base.change_log import Change, ChangeLog
 from broker_node.base.holdings import holds
 from broker_node.base.subjects import PUBLIC_LIST
-from broker_node.mailbox.reports.listing import Listed, Page
+from broker_node.mailbox.listing import Listed, Page
 from mq9.common.config.limits import PUBLIC_ANNOUNCED_MAX
 from mq9.errors import Mq9Error
 

@@ -70,10 +70,10 @@ from broker_node.base.holdings import holds
 from broker_node.base.line import Line
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.delivery import Delivery, ranges_of
 from broker_node.mailbox.reading.fetcher import Fetcher
-from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.reading.group_store import FetchParams
+from broker_node.mailbox.state.delivery import Delivery, ranges_of
+from broker_node.mailbox.state.fetch_request import FetchParams
+from broker_node.mailbox.state.group import Group
 from broker_node.pubsub.client import Client
 from broker_node.storage.layout import TIERS
 from broker_node.storage.receipts import PushReceipts

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 from broker_node.base.line import Line
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.group_store import ALL_TIERS
 from broker_node.mailbox.reading.reader import MessageReader
+from broker_node.mailbox.state.fetch_request import ALL_TIERS
 from broker_node.storage.layout import TIERS
 
 if TYPE_CHECKING:

@@ -11,9 +11,9 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
+from broker_node.mailbox.operations.sends import is_simple_task
 from broker_node.mailbox.writing import admission
 from broker_node.mailbox.writing.admission import CLIENT, NewMessage, Offer, Origin, admit
-from broker_node.mailbox.writing.sends import is_simple_task
 from broker_node.mailbox.writing.writer import is_plain
 from mq9.access.principal import Author
 from mq9.errors import Mq9Error

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from broker_node.mailbox.reports.listing import MailboxFilter, Page
+from broker_node.mailbox.listing import MailboxFilter, Page
 from mq9.access.identities import new_api_key
 from mq9.errors import Mq9Error
 from mq9.testing.broker import InProcessBroker

@@ -14,7 +14,7 @@ from broker_node.base.scans import Scan, ScanQueue
 from broker_node.clients.input_scheduler import InputScheduler
 from broker_node.clients.websocket import WebSocketConnection
 from broker_node.mailbox.model import Transfer
-from broker_node.mailbox.reading.waits import WaitLimiter
+from broker_node.mailbox.shared.waits import WaitLimiter
 from broker_node.registry.worker import Worker
 from broker_node.storage.archive import Block
 from broker_node.storage.downloads import Downloads

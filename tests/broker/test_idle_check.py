@@ -9,7 +9,7 @@ from itertools import chain
 from pathlib import Path
 
 from broker_node.base.holdings import REGISTERED, Scope
-from broker_node.mailbox.reading.waits import WaitLimiter
+from broker_node.mailbox.shared.waits import WaitLimiter
 from broker_node.protocols.jetstream.streams.host import StreamHost
 from mq9.testing.broker import InProcessBroker
 from mq9.testing.server import MemoryServer

@@ -14,7 +14,7 @@ import pytest
 from broker_node.base.holdings import Scope
 from broker_node.commands.feeds import FeedFetch
 from broker_node.dispatch.port import MailboxReader, Port, Sent
-from broker_node.mailbox.reading.group_store import ALL_TIERS
+from broker_node.mailbox.state.fetch_request import ALL_TIERS
 from broker_node.protocols.jetstream.api.retained import Read, read_page, retain
 from broker_node.pubsub.publisher import PublishOptions
 from broker_node.pubsub.sublist import Subscription

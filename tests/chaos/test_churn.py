@@ -16,7 +16,7 @@ import pytest
 
 from broker_node.clients.connection import Connection
 from broker_node.clients.session import Session
-from broker_node.mailbox.reading.fetch_batch import LongPoll
+from broker_node.mailbox.state.fetch_request import LongPoll
 from broker_node.pubsub.sublist import Subscription
 from broker_node.v1.push_dispatcher import PushSubscription
 from tests.broker.hosted import Hosted

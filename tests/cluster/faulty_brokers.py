@@ -31,8 +31,8 @@ from broker_node.cluster.replication.follower import Follower
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.position_reporter import PositionReporter
 from broker_node.cluster.replication.replicator import Replicator
-from broker_node.mailbox.reading.delivery import Delivery
-from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.state.delivery import Delivery
+from broker_node.mailbox.state.group import Group
 from broker_node.mailbox.writing.transfers import Transfers
 from mq9.common.config.settings import resolve
 from mq9.v1 import meta_pb2 as meta

@@ -9,7 +9,7 @@ import pytest
 
 from broker_node.cluster.membership.combined_store import combine_stores
 from broker_node.cluster.replication.shard_log import SLOT_TABLES, ShardLog, SlotRow, encode
-from broker_node.mailbox.writing.idempotency import ENTRY
+from broker_node.mailbox.idempotency import ENTRY
 from broker_node.restoration.data_files import FileReader, FileWriter
 from broker_node.restoration.slot_copies import SlotCopies
 from broker_node.storage.interface import Batch, Table

@@ -11,7 +11,7 @@ import pytest
 
 from broker_node.cluster.replication.shard_log import SLOT_TABLES, SlotRow, encode
 from broker_node.features.federation.rows import Kind, digest
-from broker_node.mailbox.writing.idempotency import ENTRIES_MAX
+from broker_node.mailbox.idempotency import ENTRIES_MAX
 from broker_node.maintenance.restore_checks import find_losses
 from broker_node.protocols.kafka.offset_keys import kafka_offset_key
 from broker_node.restoration.data_files import FileReader, FileWriter

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from broker_node.mailbox.idempotency import ENTRIES_MAX, ENTRY
 from broker_node.mailbox.writing.id_mover import WANTED_S
-from broker_node.mailbox.writing.idempotency import ENTRIES_MAX, ENTRY
 from broker_node.partitions.partition import Partition
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import OF_SHARD, SEQUENCE_BITS, shard_range

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from broker_node.mailbox.operations import dead_letters
 from broker_node.mailbox.tasks import task_rights
-from broker_node.mailbox.writing import dead_letters
 from tests.mailbox.mailbox_with_users import good
 from tests.support.later import BrokersWithUsers, Running, Situation
 

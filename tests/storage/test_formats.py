@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 from msgspec.msgpack import encode
 
-from broker_node.mailbox.writing.idempotency import ENTRY
+from broker_node.mailbox.idempotency import ENTRY
 from broker_node.protocols.jetstream.streams.stream_keys import (
     copy_position_key,
     stream_schedule_key,

@@ -21,7 +21,7 @@ from broker_node.base.holdings import REGISTERED, Scope, holds, on_registered
 from broker_node.commands.feeds import FEED_FETCH
 from broker_node.dispatch.broker import Broker
 from broker_node.features.federation import relay
-from broker_node.mailbox.tasks.live_outputs import LiveOutputs
+from broker_node.mailbox.shared.live_outputs import LiveOutputs
 from broker_node.mailbox.tasks.task_watches import TaskWatches
 from broker_node.protocols.jetstream.streams import copy_reads
 from mq9.access.passwords import PasswordVerifier

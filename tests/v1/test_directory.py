@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from broker_node.mailbox.reports.listing import Listed, Page
+from broker_node.mailbox.listing import Listed, Page
 from broker_node.v1.directory import PAGE
 from mq9.errors import error
 from mq9.testing.broker import InProcessBroker, InProcessClient

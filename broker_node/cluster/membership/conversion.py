@@ -28,8 +28,8 @@ from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, DISK_KEY, 
 from broker_node.cluster.replication.shard_log import SlotRow, encode
 from broker_node.mailbox.accounts import AccountRow
 from broker_node.mailbox.audit_log import copy_row
+from broker_node.mailbox.idempotency import last_end_ms, split_entries
 from broker_node.mailbox.model import COUNTERS, Definition
-from broker_node.mailbox.writing.idempotency import last_end_ms, split_entries
 from broker_node.storage.interface import Batch, Row, Table
 from broker_node.storage.layout import (
     SEQUENCE_KEY,

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 
 from broker_node.cluster.replication.shard_log import SLOT_TABLES
-from broker_node.mailbox.writing.idempotency import ENTRY, last_end_ms
+from broker_node.mailbox.idempotency import ENTRY, last_end_ms
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import (
     OF_SHARD,

@@ -25,8 +25,8 @@ from broker_node.cluster.routing.forwarder import Forwarder
 from broker_node.cluster.routing.remote_requests import RemoteClient
 from broker_node.cluster.view import ClusterView
 from broker_node.commands.forwardable import InternalRequest
-from broker_node.mailbox.reading.delivery import NO_CONNECTION, Holder
-from broker_node.mailbox.reading.holders import OnFound
+from broker_node.mailbox.shared.holders import OnFound
+from broker_node.mailbox.state.delivery import NO_CONNECTION, Holder
 from broker_node.partitions.partition import Partition
 from broker_node.pubsub.client import Client
 from mq9.common.config.features import LEASE_HOLDERS

@@ -57,10 +57,11 @@ from broker_node.commands.request_ids import identify
 from broker_node.commands.request_slots import slot_for, slot_of_mailbox
 from broker_node.commands.routing.in_flight import RoutedInFlight
 from broker_node.mailbox.context import context, entries
-from broker_node.mailbox.reports.flows import READ_FLOWS, FlowReport, OnFlows, total_flows
-from broker_node.mailbox.routing.load import READ_LOAD, on_load_query
+from broker_node.mailbox.operations import answers
+from broker_node.mailbox.reports.load import READ_LOAD, on_load_query
 from broker_node.mailbox.routing.pins import PIN
-from broker_node.mailbox.tasks import answers, claims
+from broker_node.mailbox.shared.flows import READ_FLOWS, FlowReport, OnFlows, total_flows
+from broker_node.mailbox.tasks import claims
 from broker_node.mailbox.tasks.rerouting import EVACUATE
 from broker_node.mailbox.writing import transfers
 from broker_node.partitions.partition import Partition

@@ -22,7 +22,7 @@ from broker_node.cluster.partitions import ServedPartitions
 from broker_node.cluster.routing.forwarder import Forwarder
 from broker_node.cluster.view import ClusterView
 from broker_node.commands.forwardable import InternalRequest
-from broker_node.mailbox.reports.listing import Listed, MailboxFilter, Page
+from broker_node.mailbox.listing import Listed, MailboxFilter, Page
 from broker_node.mailbox.reports.search import find_mailboxes
 from broker_node.storage.commit import Commit, when_all_settled
 from mq9.common.config.features import MAILBOX_PATTERNS, MAILBOX_SEARCH, MAILBOXES_HAVING

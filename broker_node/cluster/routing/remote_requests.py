@@ -52,7 +52,7 @@ from broker_node.commands.rejections import is_refusal
 from broker_node.commands.request import Request, id_owner
 from broker_node.commands.table import COMMANDS
 from broker_node.commands.windows import acknowledge
-from broker_node.mailbox.reading.delivery import Holder
+from broker_node.mailbox.state.delivery import Holder
 from broker_node.mailbox.writing.mixed_sends import BurstSender
 from broker_node.mailbox.writing.screening import name_of_user
 from broker_node.partitions.partition import Partition

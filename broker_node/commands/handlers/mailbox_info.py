@@ -18,7 +18,7 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.long_lag import count_lag
 from broker_node.mailbox.reports.description import describe, describing_rows
 from broker_node.mailbox.reports.workers import worker_fields
-from broker_node.mailbox.writing.unused import read_unused
+from broker_node.mailbox.unused import read_unused
 from mq9.protocol.address import HIDDEN
 from mq9.protocol.replies import success
 from mq9.protocol.requests import Count, decode

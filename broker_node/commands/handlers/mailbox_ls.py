@@ -11,8 +11,8 @@ import binascii
 from typing import Any, Final
 
 from broker_node.commands.request import Permission, Request
+from broker_node.mailbox.listing import MailboxFilter, Page
 from broker_node.mailbox.reports.having import TABLES
-from broker_node.mailbox.reports.listing import MailboxFilter, Page
 from broker_node.mailbox.reports.task_search import parse_states
 from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error, error

@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from broker_node.commands.request import Permission, Request
-from broker_node.mailbox.reports.listing import MailboxFilter, Page
+from broker_node.mailbox.listing import MailboxFilter, Page
 from mq9.common.config.limits import (
     ADDRESS_BYTES_MAX_EXTENDED,
     PATTERN_AGAIN_MS,

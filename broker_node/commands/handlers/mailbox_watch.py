@@ -5,7 +5,7 @@ from __future__ import annotations
 from broker_node.base.change_log import Change
 from broker_node.commands.request import Request
 from broker_node.commands.watches import OnPage, OnStates, Watches
-from broker_node.mailbox.reports.listing import Page
+from broker_node.mailbox.listing import Page
 from mq9.common.config.limits import WATCH_PAGE_ITEMS
 
 

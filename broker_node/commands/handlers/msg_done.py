@@ -28,8 +28,8 @@ from broker_node.commands.references import (
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.ack_processor import SINGLE, Ack, Outcome
-from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.tasks.questions import as_json
+from broker_node.mailbox.state.group import Group
+from broker_node.mailbox.state.questions import as_json
 from broker_node.mailbox.tasks.update_terms import TaskUpdate
 from broker_node.storage.object_rows import ObjectLink
 from mq9.common.config.limits import DELAY_S_MAX, JSON_BODY_BYTES_MAX

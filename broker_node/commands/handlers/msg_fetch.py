@@ -11,17 +11,17 @@ from broker_node.commands.message_lists import MessageList
 from broker_node.commands.request import Request
 from broker_node.commands.windows import check_windows, end_window, open_window
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.delivery import NO_RELEASE, WorkerVersion
-from broker_node.mailbox.reading.group_store import (
+from broker_node.mailbox.reading.postponed_windows import PostponedFetch
+from broker_node.mailbox.reading.reader import may_be_cut
+from broker_node.mailbox.reading.repeated_fetches import request_key
+from broker_node.mailbox.state.delivery import NO_RELEASE, WorkerVersion
+from broker_node.mailbox.state.fetch_request import (
     EARLIEST,
     FROM_ID,
     FROM_TIME,
     LATEST,
     FetchParams,
 )
-from broker_node.mailbox.reading.postponed_windows import PostponedFetch
-from broker_node.mailbox.reading.reader import may_be_cut
-from broker_node.mailbox.reading.repeated_fetches import request_key
 from broker_node.mailbox.tasks.step_log import JOURNAL_FORMAT
 from broker_node.partitions.partition import Partition
 from broker_node.registry.clients import DISCONNECTED

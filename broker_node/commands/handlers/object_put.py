@@ -8,7 +8,7 @@ from broker_node.commands.references import is_object_id
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.overdraft import check_task_capacity
-from broker_node.mailbox.writing.unused import unused_of
+from broker_node.mailbox.unused import unused_of
 from broker_node.storage.object_rows import ObjectHeader, object_digest
 from mq9.common.config.features import COUNTED_USERS, OBJECTS
 from mq9.common.config.limits import (

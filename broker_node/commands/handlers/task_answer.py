@@ -18,9 +18,9 @@ import msgspec
 from broker_node.commands.request import Request
 from broker_node.commands.task_names import task_in
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.answers import Answer
-from broker_node.mailbox.tasks.approvals import CLAIM_HEADER, CLAIM_RULE, is_claim
-from broker_node.mailbox.tasks.task_store import OWN_NODE, Task
+from broker_node.mailbox.operations.answers import Answer
+from broker_node.mailbox.state.approvals import CLAIM_HEADER, CLAIM_RULE, is_claim
+from broker_node.mailbox.state.task_record import OWN_NODE, Task
 from broker_node.mailbox.tasks.tree import latest_node, node_name, open_questions, own_node
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
 from mq9.common.config.features import ANSWER_RECORDS, SUBTASKS

@@ -27,7 +27,7 @@ from broker_node.commands.handlers.task_retry import retry
 from broker_node.commands.request import Permission, Request
 from broker_node.mailbox.audit_log import name_of
 from broker_node.mailbox.reports.task_search import CHUNK_ROWS, TaskSearch, check_times
-from broker_node.mailbox.tasks.task_store import Task
+from broker_node.mailbox.state.task_record import Task
 from mq9.common.base.clock import shown_ms
 from mq9.common.config.features import REPAIRS, TASK_LABELS
 from mq9.common.config.limits import (

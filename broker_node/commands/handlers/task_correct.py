@@ -29,7 +29,7 @@ from broker_node.commands.handlers.task_update import reply_with_state
 from broker_node.commands.references import attach_upload, find_input_files
 from broker_node.commands.request import Request
 from broker_node.commands.task_names import task_in
-from broker_node.mailbox.tasks.task_store import Task
+from broker_node.mailbox.state.task_record import Task
 from broker_node.mailbox.writing.admission import Offer, Origin, admit, prepare
 from mq9.common.config.features import REPAIRS
 from mq9.common.config.limits import HEADERS_BYTES_MAX

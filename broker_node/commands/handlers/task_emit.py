@@ -13,8 +13,8 @@ import msgspec
 from broker_node.commands.live_screening import after_violation, screen_parts
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.joined_parts import Label
-from broker_node.mailbox.tasks.output import Output, Part, is_text
+from broker_node.mailbox.shared.joined_parts import Label
+from broker_node.mailbox.shared.output import Output, Part, is_text
 from mq9.common.config.features import LIVE_OUTPUT, OUTPUT_LABELS, STEPS
 from mq9.common.config.limits import EMIT_PARTS_MAX, OUTPUT_NUMBER_MAX, TASK_EVENT_BYTES_MAX
 from mq9.errors import Forbidden, error

@@ -20,7 +20,7 @@ from broker_node.commands.gate import authorize
 from broker_node.commands.handlers.mailbox_ls import check_search, may_list
 from broker_node.commands.handlers.task_list import check_answerable, has_newer_filter, page_limit
 from broker_node.commands.request import Request
-from broker_node.mailbox.reports.listing import MailboxFilter, Page
+from broker_node.mailbox.listing import MailboxFilter, Page
 from broker_node.mailbox.reports.task_search import check_warnings, parse_states
 from mq9.common.config.features import TASK_LABELS
 from mq9.common.config.limits import TASK_FIND_MAILBOXES, TREE_PAGE_BYTES

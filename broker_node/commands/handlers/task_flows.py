@@ -7,7 +7,7 @@ from typing import Final
 
 from broker_node.commands.handlers.mailbox_ls import check_operator, may_manage
 from broker_node.commands.request import Request
-from broker_node.mailbox.reports.flows import Flow, FlowReport
+from broker_node.mailbox.shared.flows import Flow, FlowReport
 from mq9.common.config.limits import FLOWS_SPAN_S
 from mq9.protocol.address import HIDDEN
 from mq9.protocol.replies import success

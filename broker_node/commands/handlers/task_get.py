@@ -23,19 +23,13 @@ from broker_node.mailbox.reports.crowding import has_backlog, has_successor, is_
 from broker_node.mailbox.reports.open_questions import oldest_questions, questions_mark
 from broker_node.mailbox.reports.unread_signals import unread_signals
 from broker_node.mailbox.reports.waiting import WaitExplainer
+from broker_node.mailbox.state.task_record import Task, TaskEvent, TaskRecord
+from broker_node.mailbox.state.task_watch import TaskWatch
 from broker_node.mailbox.tasks.answer_log import read_answers
 from broker_node.mailbox.tasks.attempt_log import attempts_of
 from broker_node.mailbox.tasks.events import event_fields
 from broker_node.mailbox.tasks.inputs import kept_input
-from broker_node.mailbox.tasks.task_store import (
-    Task,
-    TaskEvent,
-    TaskRecord,
-    TaskStore,
-    keep_ms,
-    snapshot_key,
-)
-from broker_node.mailbox.tasks.task_watches import TaskWatch
+from broker_node.mailbox.tasks.task_store import TaskStore, keep_ms, snapshot_key
 from broker_node.mailbox.tasks.tree import open_questions
 from broker_node.partitions.partition import Partition
 from broker_node.storage.layout import TaskRow

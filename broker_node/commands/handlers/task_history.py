@@ -19,7 +19,7 @@ from broker_node.commands.references import link_of_snapshot
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.context.entries import HistoryRequest, NewEntry, RemoteHistory
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.task_store import Task
+from broker_node.mailbox.state.task_record import Task
 from broker_node.partitions.partition import Partition
 from mq9.common.config.features import CONVERSATIONS, REMOTE_TASKS, SEALED_COPIES
 from mq9.common.config.limits import PAYLOAD_BYTES_HARD_MAX, STEP_PAGE_MAX

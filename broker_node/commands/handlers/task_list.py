@@ -17,8 +17,9 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.answerable import AnswerableQuestions
 from broker_node.mailbox.reports.task_search import CHUNK_ROWS, TaskSearch
 from broker_node.mailbox.reports.waiting import WaitExplainer
+from broker_node.mailbox.state.task_record import Task
 from broker_node.mailbox.tasks.question_index import asking_tasks
-from broker_node.mailbox.tasks.task_store import Task, TaskStore
+from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.partitions.partition import Partition
 from mq9.access.principal import Author
 from mq9.common.config.bounds import internal_bound

@@ -20,11 +20,11 @@ from broker_node.commands.handlers.task_update import reply_with_state
 from broker_node.commands.quarantine import check_reviewer
 from broker_node.commands.request import Request
 from broker_node.commands.task_names import task_in
+from broker_node.mailbox.state.task_record import StepLog, Task
 from broker_node.mailbox.tasks.labels import check_rerun
 from broker_node.mailbox.tasks.ledger import evicted
-from broker_node.mailbox.tasks.step_log import StepLog, drop_steps
+from broker_node.mailbox.tasks.step_log import drop_steps
 from broker_node.mailbox.tasks.steps import may_have_answer, number_of, read_steps
-from broker_node.mailbox.tasks.task_store import Task
 from broker_node.mailbox.writing.admission import NewMessage, Offer, Origin, admit
 from broker_node.storage.object_rows import ObjectRow, message_link_key
 from mq9.common.config.features import RESUMED_TASKS, STEPS, SUBTASKS

@@ -12,11 +12,11 @@ from broker_node.commands.content import TaskScreening, mark_task
 from broker_node.commands.request import Request
 from broker_node.commands.task_names import audit_first_message, task_in
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.state.task_record import Task
+from broker_node.mailbox.state.wait_terms import check_name
 from broker_node.mailbox.tasks.notes import Signal
 from broker_node.mailbox.tasks.overdraft import check_task_capacity
 from broker_node.mailbox.tasks.signals import digest_of_id, find_signal
-from broker_node.mailbox.tasks.task_store import Task
-from broker_node.mailbox.tasks.wait_terms import check_name
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
 from mq9.common.config.features import STEPS
 from mq9.common.config.limits import TASK_EVENT_BYTES_MAX

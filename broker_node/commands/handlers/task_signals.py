@@ -12,9 +12,9 @@ from broker_node.commands.request import Request
 from broker_node.commands.task_names import task_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.delivery_pause import pause_notice
+from broker_node.mailbox.state.task_watch import TaskWatch
 from broker_node.mailbox.tasks.signals import read_signals
 from broker_node.mailbox.tasks.step_log import NUMBER_MAX
-from broker_node.mailbox.tasks.task_watches import TaskWatch
 from mq9.common.base.clock import shown_ms
 from mq9.common.config.features import STEPS
 from mq9.common.config.limits import FETCH_WAIT_MS_MAX, SCAN_ROW_BYTES

@@ -20,10 +20,11 @@ from broker_node.commands.handlers.task_get import respond_after_move
 from broker_node.commands.request import Request
 from broker_node.commands.task_names import task_in
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.shared.output import QUESTION, RESTART, Item, Output
+from broker_node.mailbox.state.task_record import TaskRecord
+from broker_node.mailbox.state.task_watch import TaskWatch
 from broker_node.mailbox.tasks.ledger import evicted, missing_task
-from broker_node.mailbox.tasks.output import QUESTION, RESTART, Item, Output
-from broker_node.mailbox.tasks.task_store import TaskRecord, TaskStore
-from broker_node.mailbox.tasks.task_watches import TaskWatch
+from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.mailbox.tasks.tree import open_questions, question_fields, read_node
 from broker_node.storage.layout import TaskRow
 from mq9.common.config.features import LIVE_OUTPUT

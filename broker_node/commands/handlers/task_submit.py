@@ -25,9 +25,9 @@ from broker_node.commands.routing.items import ItemRouter, addressed, need_of
 from broker_node.commands.routing.need import is_for_capability
 from broker_node.commands.sends import admit_with_objects, offer_of, with_copy
 from broker_node.mailbox.model import Mailbox, Transfer
+from broker_node.mailbox.state.task_options import TaskOptions
+from broker_node.mailbox.state.task_record import Task
 from broker_node.mailbox.tasks.overdraft import check_task_capacity
-from broker_node.mailbox.tasks.task_options import TaskOptions
-from broker_node.mailbox.tasks.task_store import Task
 from broker_node.mailbox.tasks.tree import latest_node, node_id, node_name
 from broker_node.mailbox.writing.admission import NewMessage, Offer, Origin
 from mq9.common.config.features import REMOTE_TASKS, SUBTASKS

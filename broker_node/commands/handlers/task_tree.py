@@ -17,8 +17,9 @@ from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
 from broker_node.commands.task_names import task_in
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.state.task_record import OWN_NODE, TaskRecord
 from broker_node.mailbox.tasks.ledger import missing_task
-from broker_node.mailbox.tasks.task_store import OWN_NODE, TaskRecord, TaskStore
+from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.mailbox.tasks.tree import (
     Node,
     node_name,

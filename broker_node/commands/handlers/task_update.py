@@ -26,13 +26,13 @@ from broker_node.commands.request import Request, id_in
 from broker_node.commands.sends import commit_with_sends
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.delivery_pause import pause_notice
+from broker_node.mailbox.state.questions import parse_ask
+from broker_node.mailbox.state.wait_terms import Pause, check_name, parse_wait
 from broker_node.mailbox.tasks.attempt_log import short_traceback
 from broker_node.mailbox.tasks.freeing import parse_free
-from broker_node.mailbox.tasks.questions import parse_ask
 from broker_node.mailbox.tasks.step_log import JOURNAL_FORMAT
 from broker_node.mailbox.tasks.steps import parse_step
 from broker_node.mailbox.tasks.update_terms import TaskUpdate
-from broker_node.mailbox.tasks.wait_terms import Pause, check_name, parse_wait
 from broker_node.storage.object_rows import ObjectLink
 from mq9.common.base.clock import shown_ms
 from mq9.common.config.features import (

@@ -17,9 +17,9 @@ import msgspec
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.state.task_record import OWN_NODE
+from broker_node.mailbox.state.task_watch import TaskWatch
 from broker_node.mailbox.tasks.task_groups import GroupRecord, Question, watch_key
-from broker_node.mailbox.tasks.task_store import OWN_NODE
-from broker_node.mailbox.tasks.task_watches import TaskWatch
 from broker_node.mailbox.tasks.tree import question_fields, read_descendant
 from broker_node.storage.layout import TaskGroupRow
 from mq9.common.config.features import GROUP_QUESTIONS, TASK_GROUPS

@@ -35,7 +35,7 @@ from broker_node.commands.visibility import only_recipients, visibility_of
 from broker_node.mailbox.model import RoutingChoice
 from broker_node.mailbox.routing.next_agent import handover_advice
 from broker_node.mailbox.routing.pins import PERMANENT, Claim, Stay, Withdraw, pin_name
-from broker_node.mailbox.routing.survey import Load
+from broker_node.mailbox.shared.survey import Load
 from broker_node.mailbox.tasks.labels import is_chosen
 from broker_node.registry.fit.query import FITS, LESS_FIT, Candidate, Fit, FitQuery
 from broker_node.registry.visibility import PUBLIC

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from broker_node.base.coroutines import spawn, wait
 from broker_node.commands.request import Broker
 from broker_node.commands.routing.leaders import read_loads
-from broker_node.mailbox.routing.survey import Load
+from broker_node.mailbox.shared.survey import Load
 from broker_node.registry.fit.query import NEAREST_MAX, Candidate, Fit, FitQuery, OnFit
 from broker_node.registry.fit.verdicts import may_be_confident
 from mq9.common.config import editions

@@ -11,9 +11,9 @@ import msgspec
 from broker_node.base.callbacks import ignore_result
 from broker_node.base.coroutines import gather, wait
 from broker_node.commands.request import Broker
-from broker_node.mailbox.routing.load import READ_LOAD, LoadQuery, load_in, load_of
+from broker_node.mailbox.reports.load import READ_LOAD, LoadQuery, load_in, load_of
 from broker_node.mailbox.routing.pins import PIN, PinRequest
-from broker_node.mailbox.routing.survey import Load
+from broker_node.mailbox.shared.survey import Load
 from broker_node.mailbox.tasks.rerouting import EVACUATE
 from mq9.errors import Mq9Error
 

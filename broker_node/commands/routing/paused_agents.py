@@ -18,8 +18,8 @@ from broker_node.commands.request import Broker, Permission, Request
 from broker_node.commands.routing.leaders import read_load, read_loads
 from broker_node.mailbox.model import DeliveryPause
 from broker_node.mailbox.reports.description import pause_fields
-from broker_node.mailbox.routing.load import LoadQuery
-from broker_node.mailbox.routing.survey import Load
+from broker_node.mailbox.reports.load import LoadQuery
+from broker_node.mailbox.shared.survey import Load
 from broker_node.registry.fit.query import FITS, LESS_FIT, Candidate, Fit
 from mq9.common.config.features import DELIVERY_PAUSES
 from mq9.common.config.limits import ROUTING_COMPARED_MAX

@@ -14,7 +14,7 @@ from broker_node.commands.routing.chooser import AgentChooser, Purpose
 from broker_node.commands.routing.leaders import ask_pin, read_loads
 from broker_node.commands.routing.need import AgentNeed
 from broker_node.mailbox.routing.pins import Stay
-from broker_node.mailbox.routing.survey import AgentPresence, Load, RerouteQuery, Survey
+from broker_node.mailbox.shared.survey import AgentPresence, Load, RerouteQuery, Survey
 from broker_node.registry.fit.query import Fit, FitQuery
 from mq9.common.config import editions
 from mq9.common.config.features import REROUTING

@@ -24,12 +24,12 @@ import msgspec
 from broker_node.base.scans import Scan
 from broker_node.mailbox.audit_log import AuditEvent, name_of
 from broker_node.mailbox.context.excerpts import FRAME_BYTES, context_json
-from broker_node.mailbox.context.histories import History, HistoryKey
 from broker_node.mailbox.context.indexer import SessionIndexer, Steps
 from broker_node.mailbox.context.selection import Selection
 from broker_node.mailbox.context.utterances import text_of
 from broker_node.mailbox.host import PartitionHost
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.shared.histories import History, HistoryKey
 from broker_node.mailbox.writing.admission import NewMessage
 from broker_node.mailbox.writing.transfers import ReplyDone, Transfers
 from broker_node.mailbox.writing.writer import MessageWriter

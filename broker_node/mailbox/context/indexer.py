@@ -15,11 +15,11 @@ from typing import Final, TypeVar
 
 from broker_node.base.scans import Scan
 from broker_node.mailbox.context.excerpts import Source
-from broker_node.mailbox.context.histories import History
 from broker_node.mailbox.context.passages import split
 from broker_node.mailbox.context.utterances import Role, recipient_of, utterance_of
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.reader import MessageReader
+from broker_node.mailbox.shared.histories import History
 from broker_node.registry.passage import Passage
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, tier_range

@@ -34,14 +34,14 @@ from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import ConnectionId, Definition, Mailbox
 from broker_node.mailbox.reading.attempts import definition_for, overdue_reason
 from broker_node.mailbox.reading.declines import KEY_REASONS, note_decline, waits_for_others
-from broker_node.mailbox.reading.delivery import DELAYED, LEASED, Delivery, StoredDelivery
 from broker_node.mailbox.reading.fetcher import Fetcher
-from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reading.leases import FAILURES_PER_SLICE
+from broker_node.mailbox.reading.replaced import end_replaced, is_replaced
 from broker_node.mailbox.reading.taker import MAX_DELIVER
 from broker_node.mailbox.reading.waiting import withhold
-from broker_node.mailbox.writing.replaced import end_replaced, is_replaced
+from broker_node.mailbox.state.delivery import DELAYED, LEASED, Delivery, StoredDelivery
+from broker_node.mailbox.state.group import Group
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import tier_range
 from mq9.errors import Mq9Error, NotLoaded, error

@@ -20,7 +20,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from broker_node.mailbox.model import Definition, Mailbox
-from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.state.group import Group
 from mq9.common.config.limits import UNACKED_PER_GROUP_MAX
 from mq9.errors import Mq9Error
 from mq9.protocol.attempts import ATTEMPT_HEADERS, NO_ATTEMPTS, Attempts, parse_attempts

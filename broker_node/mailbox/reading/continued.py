@@ -20,7 +20,7 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.attempts import is_crowded
 from broker_node.mailbox.reading.fair_index import id_before
 from broker_node.mailbox.reading.fetch_batch import FetchBatch
-from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.state.group import Group
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, StepRow, step_key, unpack_u64
 from broker_node.storage.records import verified_payload, with_checksum

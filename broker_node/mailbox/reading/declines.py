@@ -11,10 +11,10 @@ from collections.abc import Iterable
 from typing import Final
 
 from broker_node.mailbox.model import ConnectionId, Mailbox
-from broker_node.mailbox.reading.delivery import NO_CONNECTION, Delivery
-from broker_node.mailbox.reading.fetch_batch import responding_polls
-from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.reading.reserved import Decline
+from broker_node.mailbox.state.delivery import NO_CONNECTION, Delivery
+from broker_node.mailbox.state.fetch_request import responding_polls
+from broker_node.mailbox.state.group import Group
+from broker_node.mailbox.state.reserved import Decline
 from mq9.common.config.limits import DECLINED_TASK_WAIT_MS
 
 # The clients begin the reason of such an ACK with one of these error codes.

@@ -17,15 +17,16 @@ from functools import partial
 from typing import NamedTuple
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.delivery import Delivery, StoredLease
 from broker_node.mailbox.reading.fair_index import has_keys_after
 from broker_node.mailbox.reading.fetch_batch import FetchBatch
-from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.reading.group_store import ALL_TIERS, GroupStore
+from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reading.key_places import KeyPlaces
 from broker_node.mailbox.reading.key_rotation import KeyRotation, reach_in_order
 from broker_node.mailbox.reading.leases import Leases
-from broker_node.mailbox.reading.pace import UNSTORED_S, Pace
+from broker_node.mailbox.state.delivery import Delivery, StoredLease
+from broker_node.mailbox.state.fetch_request import ALL_TIERS
+from broker_node.mailbox.state.group import Group
+from broker_node.mailbox.state.pace import UNSTORED_S, Pace
 from broker_node.storage.layout import TIERS
 from mq9.common.config.limits import FAIR_GAPS_MAX, RATE_TOLERANCE_S, UNACKED_PER_GROUP_MAX
 from mq9.errors import Mq9Error, NotLoaded, StorageError

@@ -1,22 +1,19 @@
-"""The state of a FETCH: the request while it waits, and the batch of messages that it collects.
+"""The batch of messages that one FETCH collects.
 
 fetcher.py describes the stages of a request, and taker.py fills the batch.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
-from broker_node.base.timers import Timer
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.delivery import Delivery, Lease
 from broker_node.mailbox.reading.fair_index import digest_in
-from broker_node.mailbox.reading.filters import FilterPosition
-from broker_node.mailbox.reading.group_store import FetchParams
 from broker_node.mailbox.reading.key_places import KeyPlaces
+from broker_node.mailbox.state.delivery import Delivery, Lease
+from broker_node.mailbox.state.fetch_request import FetchDone, FetchParams
+from broker_node.mailbox.state.filters import FilterPosition
 from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error
 from mq9.protocol.headers import task_in
@@ -24,68 +21,6 @@ from mq9.protocol.message import Fetched
 
 # After so many rows without a message, a FETCH returns what it has, or continues in a later turn.
 _SKIPPED_ROWS_MAX: Final = internal_bound("reply.fetch_skipped_rows", 1000, least=2)
-
-# The result of a FETCH: (error or None, messages).
-FetchDone = Callable[[Mq9Error | None, list[Fetched]], None]
-
-
-@dataclass(slots=True)
-class Credit:
-    """The bytes that a window forwarded by another broker may still receive.
-
-    The credit keeps one window from filling the link between the brokers. When it is used up, the
-    window ends, and the client's broker repeats the request.
-    """
-
-    size_bytes: int
-    on_used: Callable[[], None]
-    unsent: int = 0  # How many leases of the window still wait for their commit.
-
-    def use(self, messages: list[Fetched]) -> None:
-        """Charge the messages of one lease. Even an empty message costs one byte."""
-        self.size_bytes -= sum(
-            [1 + len(each.message.header) + len(each.message.payload) for each in messages]
-        )
-        self.unsent += 1
-
-
-class Window(NamedTuple):
-    """The parameters and callbacks of a FETCH that stays open."""
-
-    name: bytes  # The reply subject of the request.
-    size: int  # How many messages the client may have without an outcome.
-    new_fence: Callable[[], int]  # Returns the number for the token of the next lease.
-    is_ready: Callable[[], bool]  # Returns whether the client takes more messages now.
-    # Sends messages with a token, and returns how many of them the client receives.
-    send: Callable[[int, list[Fetched]], int]
-    credit: Credit | None  # Only for a client of another broker.
-    has_mailbox_lease: bool = False  # The window ends when the mailbox's lease time changes.
-
-
-@dataclass(slots=True, eq=False, weakref_slot=True)
-class LongPoll:
-    """A FETCH that searches for messages, or waits for them."""
-
-    mailbox: Mailbox
-    params: FetchParams
-    done: FetchDone | None  # None after the reply, or after the connection has closed.
-    window: Window | None = None
-    is_waiting: bool = False  # The request is in `Mailbox.waiters.long_polls`.
-    after_id: int = 0  # A reader without a group continues after this id.
-    timer: Timer | None = None  # Ends the wait. Windows and feeds have none.
-    is_searching: bool = False
-    position: FilterPosition | None = None  # That of its tags in its group, which this keeps alive.
-    is_drained: bool = False  # Its latest search has shown that no request of its kind gets more.
-
-    @property
-    def worker(self) -> str:
-        """The name of the worker in its leases."""
-        return self.params.worker or self.params.account
-
-
-def responding_polls(mailbox: Mailbox) -> list[LongPoll]:
-    """Return the waiting requests of a mailbox, except those of silent workers."""
-    return [poll for poll in mailbox.waiters.long_polls if not poll.params.presence.is_silent]
 
 
 class FetchBatch:

@@ -31,14 +31,27 @@ from broker_node.base.scans import Scan
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import ConnectionId, Mailbox
 from broker_node.mailbox.reading.attempts import is_crowded
-from broker_node.mailbox.reading.delivery import NO_CONNECTION, Lease
 from broker_node.mailbox.reading.delivery_pause import DeliveryPauses
-from broker_node.mailbox.reading.fetch_batch import Credit, FetchBatch, FetchDone, LongPoll, Window
+from broker_node.mailbox.reading.fetch_batch import FetchBatch
 from broker_node.mailbox.reading.fixed_tags import check_tags
-from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.reading.group_store import ALL_TIERS, FetchParams, GroupStore
+from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reading.leases import Leases
-from broker_node.mailbox.reading.parking import (
+from broker_node.mailbox.reading.postponed_windows import PostponedWindows
+from broker_node.mailbox.reading.repeated_fetches import RepeatedFetches, client_key, is_same_client
+from broker_node.mailbox.reading.staged_tasks import reach_staged
+from broker_node.mailbox.reading.taker import FetchEvents, Taker
+from broker_node.mailbox.reading.waiting import share_of_reader
+from broker_node.mailbox.state.delivery import NO_CONNECTION, Lease
+from broker_node.mailbox.state.fetch_request import (
+    ALL_TIERS,
+    Credit,
+    FetchDone,
+    FetchParams,
+    LongPoll,
+    Window,
+)
+from broker_node.mailbox.state.group import Group
+from broker_node.mailbox.state.parking import (
     add_waiter,
     awaited_tags,
     count_sharing,
@@ -47,11 +60,6 @@ from broker_node.mailbox.reading.parking import (
     polls_in_order,
     polls_of_worker,
 )
-from broker_node.mailbox.reading.postponed_windows import PostponedWindows
-from broker_node.mailbox.reading.repeated_fetches import RepeatedFetches, client_key, is_same_client
-from broker_node.mailbox.reading.taker import FetchEvents, Taker
-from broker_node.mailbox.reading.waiting import share_of_reader
-from broker_node.mailbox.tasks.staged_tasks import reach_staged
 from mq9.common.config.limits import UNACKED_PER_GROUP_MAX
 from mq9.errors import Mq9Error, NotLoaded, StorageError, error
 from mq9.protocol.headers import TASK_START

@@ -21,16 +21,16 @@ from broker_node.base.callbacks import ignore_result
 from broker_node.base.scans import Scan
 from broker_node.base.timers import Timer
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.group import AckChanges, Group, TierCursor
 from broker_node.mailbox.reading.reader import MessageReader
 from broker_node.mailbox.reading.snapshots import committed_rows
+from broker_node.mailbox.state.group import AckChanges, Group, TierCursor
 from broker_node.storage.layout import TIERS
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import FETCH_BYTES_MAX, GROUP_LAG_COUNT_MAX, SCAN_ROW_BYTES
 from mq9.errors import Mq9Error, NotLoaded, StorageError, error
 
 if TYPE_CHECKING:
-    from broker_node.mailbox.reading.group_store import FetchParams
+    from broker_node.mailbox.state.fetch_request import FetchParams
 
 CHECK_AFTER_S: Final = 0.25  # New messages wait this long, so that one commit dismisses many.
 _CHUNK: Final = internal_bound("mailbox.fixed_tags.chunk", 128)  # The rows of one read.

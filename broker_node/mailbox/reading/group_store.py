@@ -10,27 +10,28 @@ its row says.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from itertools import chain
 from operator import itemgetter
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
 from broker_node.base.callbacks import ignore_result
-from broker_node.base.scans import Scan
 from broker_node.mailbox.model import (
     GROUP_ROW_BYTES,
-    ConnectionId,
     GroupRow,
     Mailbox,
     StorageBackend,
 )
-from broker_node.mailbox.reading.delivery import NO_RELEASE, WorkerVersion
 from broker_node.mailbox.reading.fixed_tags import FixedTags
-from broker_node.mailbox.reading.group import AckChanges, Group
 from broker_node.mailbox.reading.reader import MessageReader
-from broker_node.registry.clients import DISCONNECTED, Presence
+from broker_node.mailbox.state.fetch_request import (
+    EARLIEST,
+    FROM_ID,
+    FROM_TIME,
+    FetchParams,
+)
+from broker_node.mailbox.state.group import AckChanges, Group
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import (
     TIERS,
@@ -48,63 +49,16 @@ from broker_node.storage.receipts import Range, Receipt
 from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.base.shares import has_capacity
 from mq9.common.config.limits import (
-    FETCH_BYTES_MAX,
     GROUP_LAG_COUNT_MAX,
     GROUP_USE_STEP_S,
     GROUPS_PER_MAILBOX_MAX,
 )
 from mq9.errors import error
-from mq9.protocol.message import Fetched
-
-EARLIEST: Final = "earliest"
-LATEST: Final = "latest"
-FROM_ID: Final = "from_id"
-FROM_TIME: Final = "from_time"
-ALL_TIERS: Final = (1 << TIERS) - 1
 
 _id_in_key: Final = itemgetter(slice(-8, None))
 _SEEK_ROWS: Final = 4  # One lookup in a table takes as long as reading this many keys.
 _ALL_ROWS: Final = 1 << 30  # A limit that no scan reaches.
 _group_rows: Final = msgspec.msgpack.Decoder(GroupRow)
-
-
-class FetchParams(NamedTuple):
-    """The parameters of a FETCH, or of the push dispatcher for a v1 queue group."""
-
-    owner: ConnectionId
-    group: str  # Empty for a reader without a group.
-    limit: int = 1  # The highest number of messages.
-    wait_ms: int = 0  # How long to wait if there are no messages.
-    deliver: str = EARLIEST  # Where a new group, or a reader without a group, starts.
-    start: int = 0  # The id for FROM_ID, or the time in ms for FROM_TIME.
-    restart_group: bool = False  # Replace the group by a new one.
-    tags: tuple[bytes, ...] = ()  # A message must have all of these tags.
-    lease_ms: int = 0  # 0 only for the push dispatcher, which claims instead of leasing.
-    fence: int = 0  # The number in the fencing token of the lease; 0 without a token.
-    keep_leases: bool = False  # If False, the connection's earlier leases in this group end.
-    # Identifies a FETCH with `fence`, even when it is repeated; see repeated_fetches.py.
-    request: bytes = b""
-    tiers: int = ALL_TIERS  # A bit set: bit n includes tier n.
-    budget: int = FETCH_BYTES_MAX  # Stop when the messages have this many bytes.
-    # Called with the messages before the commit, if the lease needs one.
-    on_leased: Callable[[list[Fetched]], None] = ignore_result
-    # Without a group: further steps of the search, which prepare the reply for these messages.
-    prepare_reply: Callable[[list[Fetched]], Scan] | None = None
-    account: str = ""  # The user or network whose share a wait or a new group uses.
-    # Names the feed of an extension; 0 for other requests. The request of a feed waits until it has
-    # messages, or until the next request of the same feed arrives.
-    feed: int = 0
-    # For each tier, the last id that a reader without a group already has.
-    after: tuple[int, ...] = (0,) * TIERS
-    # For a group with one reader at a time. Each connection has a higher stamp than the last.
-    stamp: tuple[int, ...] = ()
-    reply_to: bytes = b""  # Names the request for WAIT.END.
-    presence: Presence = DISCONNECTED  # The request gets nothing while its worker is silent.
-    worker: str = ""  # The name that the client has given itself.
-    is_lasting: bool = False  # With `fence`: the lease does not depend on a connection.
-    shares: bool = False  # Divide the messages equally among all such waiting requests.
-    release: WorkerVersion = NO_RELEASE
-    has_fixed_tags: bool = False  # `tags` is the filter of the whole group; see fixed_tags.py.
 
 
 class GroupSummary(msgspec.Struct):

@@ -24,10 +24,10 @@ from weakref import WeakKeyDictionary
 
 from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.delivery import DELAYED, LEASED, Delivery, Lease, StoredLease
-from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.leases import Leases
 from broker_node.mailbox.reading.repeated_fetches import request_key
+from broker_node.mailbox.state.delivery import DELAYED, LEASED, Delivery, Lease, StoredLease
+from broker_node.mailbox.state.group import Group
 from mq9.common.config.limits import ACK_WAIT_MS_MAX
 
 # Longer leases delay a hand-over: the next leader may not notice soon that a worker has stopped.

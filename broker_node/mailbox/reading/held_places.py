@@ -14,7 +14,7 @@ from __future__ import annotations
 from hashlib import blake2b
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.writing.staged_rows import Rows, read_row, stage_rows
+from broker_node.mailbox.staged_rows import Rows, read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import StepRow, pack_u64, unpack_u64
 from broker_node.storage.records import verified_payload, with_checksum

@@ -18,10 +18,10 @@ from operator import attrgetter
 from typing import Final
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.delivery import CLAIMED, LEASED, Delivery
 from broker_node.mailbox.reading.fair_index import digest_of
-from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.held_places import HeldPlaces
+from broker_node.mailbox.state.delivery import CLAIMED, LEASED, Delivery
+from broker_node.mailbox.state.group import Group
 from mq9.common.config.bounds import internal_bound
 
 # A heap may keep this many more obsolete entries before it is rebuilt.

@@ -18,7 +18,6 @@ from heapq import heappop, heappush
 from typing import Final
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.delivery import READY, Delivery
 from broker_node.mailbox.reading.fair_index import (
     digest_of,
     digests_after,
@@ -27,9 +26,10 @@ from broker_node.mailbox.reading.fair_index import (
     ids_of_key,
 )
 from broker_node.mailbox.reading.fetch_batch import FetchBatch
-from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reading.key_places import KeyPlaces
+from broker_node.mailbox.state.delivery import READY, Delivery
+from broker_node.mailbox.state.group import Group
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import FAIR_KEYS_MAX, SCAN_ROWS, UNACKED_PER_GROUP_MAX
 

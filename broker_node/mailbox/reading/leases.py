@@ -79,7 +79,17 @@ from broker_node.mailbox.reading.attempts import (
     may_have_limits,
     with_time_limit,
 )
-from broker_node.mailbox.reading.delivery import (
+from broker_node.mailbox.reading.fair_index import has_keys_after
+from broker_node.mailbox.reading.group_store import GroupStore
+from broker_node.mailbox.reading.key_rotation import reach_stored
+from broker_node.mailbox.reading.repeated_fetches import (
+    RepeatedFetches,
+    is_same_client,
+    names_request,
+    request_key,
+)
+from broker_node.mailbox.reading.replaced import end_replaced
+from broker_node.mailbox.state.delivery import (
     DELAYED,
     LEASED,
     NO_CONNECTION,
@@ -90,17 +100,8 @@ from broker_node.mailbox.reading.delivery import (
     StoredLease,
     Tenure,
 )
-from broker_node.mailbox.reading.fair_index import has_keys_after
-from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.reading.group_store import FetchParams, GroupStore
-from broker_node.mailbox.reading.key_rotation import reach_stored
-from broker_node.mailbox.reading.repeated_fetches import (
-    RepeatedFetches,
-    is_same_client,
-    names_request,
-    request_key,
-)
-from broker_node.mailbox.writing.replaced import end_replaced
+from broker_node.mailbox.state.fetch_request import FetchParams
+from broker_node.mailbox.state.group import Group
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import TIERS, delivery_key, tier_range, unpack_delivery_key
 from broker_node.storage.records import verified_payload, with_checksum

@@ -6,8 +6,8 @@ from collections.abc import Generator
 from typing import Final
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.reader import MessageReader, has_tags
+from broker_node.mailbox.state.group import Group
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, tier_range, unpack_message_key
 from mq9.common.config.bounds import internal_bound

@@ -30,7 +30,7 @@ from mq9.protocol.headers import without_tokens
 from mq9.protocol.message import Fetched, StoredMessage
 
 if TYPE_CHECKING:
-    from broker_node.mailbox.reading.group_store import FetchParams
+    from broker_node.mailbox.state.fetch_request import FetchParams
 
 _CHUNK: Final = internal_bound("mailbox.reader.chunk", 128)  # How many rows are read at a time.
 # How many expired messages a search for the oldest or the newest one passes in a tier. These are

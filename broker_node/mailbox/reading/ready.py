@@ -5,12 +5,12 @@ from __future__ import annotations
 from itertools import chain
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.delivery import READY, Delivery
 from broker_node.mailbox.reading.fair_index import digest_of, has_keys_after
 from broker_node.mailbox.reading.fair_taker import Fairness, FairTaker
-from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.key_places import KeyPlaces
 from broker_node.mailbox.reading.key_rotation import KeyRotation
+from broker_node.mailbox.state.delivery import READY, Delivery
+from broker_node.mailbox.state.group import Group
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import tier_range
 from mq9.common.config.limits import UNACKED_PER_GROUP_MAX

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
-from broker_node.mailbox.reading.filters import filter_key
+from broker_node.mailbox.state.filters import filter_key
 from mq9.common.config.bounds import internal_bound
 
 # A partition keeps this many lists of gaps, of which each takes up to 1 kB.

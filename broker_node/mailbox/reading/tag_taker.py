@@ -11,12 +11,12 @@ from collections.abc import Callable
 from typing import Final
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.delivery import Delivery
 from broker_node.mailbox.reading.fair_index import digest_in, id_before, ids_of_key
 from broker_node.mailbox.reading.fetch_batch import FetchBatch
-from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.reader import MessageReader, has_tags
 from broker_node.mailbox.reading.snapshots import committed_rows
+from broker_node.mailbox.state.delivery import Delivery
+from broker_node.mailbox.state.group import Group
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import SCAN_ROW_BYTES, UNACKED_PER_GROUP_MAX
 from mq9.errors import NotLoaded, StorageError

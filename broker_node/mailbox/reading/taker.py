@@ -21,18 +21,19 @@ from broker_node.base.loops import read_messages
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.attempts import definition_for
 from broker_node.mailbox.reading.continued import reach_continued
-from broker_node.mailbox.reading.delivery import READY, Delivery, Lease, StoredLease
 from broker_node.mailbox.reading.fair_index import last_fair_ids
 from broker_node.mailbox.reading.fair_taker import FairTaker, TakerSteps
 from broker_node.mailbox.reading.fetch_batch import FetchBatch
-from broker_node.mailbox.reading.filters import FilterPosition
-from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.reading.group_store import ALL_TIERS, FetchParams, GroupStore
+from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reading.key_rotation import reach_in_order
 from broker_node.mailbox.reading.leases import LeaseEvents, Leases
 from broker_node.mailbox.reading.reader import has_tags
 from broker_node.mailbox.reading.snapshots import committed_rows
 from broker_node.mailbox.reading.tag_taker import TagTaker
+from broker_node.mailbox.state.delivery import READY, Delivery, Lease, StoredLease
+from broker_node.mailbox.state.fetch_request import ALL_TIERS, FetchParams
+from broker_node.mailbox.state.filters import FilterPosition
+from broker_node.mailbox.state.group import Group
 from broker_node.storage.layout import TIERS
 from broker_node.storage.records import message_size
 from mq9.common.config.limits import SCAN_ROW_BYTES, UNACKED_PER_GROUP_MAX

@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from broker_node.mailbox.model import UNTIL_ACKED, Mailbox
-from broker_node.mailbox.reading.delivery import READY, Delivery
-from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.reading.group_store import FetchParams, GroupStore
+from broker_node.mailbox.reading.group_store import GroupStore
+from broker_node.mailbox.state.delivery import READY, Delivery
+from broker_node.mailbox.state.fetch_request import FetchParams
+from broker_node.mailbox.state.group import Group
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import tier_range
 from mq9.common.config.limits import GROUP_LAG_COUNT_MAX

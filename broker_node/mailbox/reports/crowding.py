@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.fetch_batch import responding_polls
 from broker_node.mailbox.reading.fetcher import Fetcher
 from broker_node.mailbox.reading.ready import has_ready
+from broker_node.mailbox.state.fetch_request import responding_polls
+from broker_node.mailbox.state.task_record import Task
+from broker_node.mailbox.state.wait_terms import SIGNAL, SLEEP
 from broker_node.mailbox.tasks.subtasks import has_submitted_subtask
-from broker_node.mailbox.tasks.task_store import Task
 from broker_node.mailbox.tasks.tree import Node, read_nodes
 from broker_node.mailbox.tasks.versions import terms_of
-from broker_node.mailbox.tasks.wait_terms import SIGNAL, SLEEP
 from mq9.common.config.limits import SUBTASKS_MAX
 from mq9.protocol.task_states import ASKING, TaskState
 

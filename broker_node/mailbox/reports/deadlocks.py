@@ -14,8 +14,8 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.delivery import LEASED
-from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.state.delivery import LEASED
+from broker_node.mailbox.state.group import Group
 from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.mailbox.tasks.tree import read_nodes
 from mq9.protocol.task_states import TaskState

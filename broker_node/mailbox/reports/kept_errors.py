@@ -13,8 +13,9 @@ import msgspec
 
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.state.task_record import Task, TaskRecord
 from broker_node.mailbox.tasks.steps import Step, read_steps
-from broker_node.mailbox.tasks.task_store import Task, TaskRecord, TaskStore
+from broker_node.mailbox.tasks.task_store import TaskStore
 from mq9.errors import StorageError
 from mq9.protocol.task_states import TaskState
 

@@ -38,7 +38,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from broker_node.mailbox.model import HIDDEN_PREFIX, STREAM_PREFIX, Definition, GroupRow
-from broker_node.mailbox.reading.delivery import StoredDelivery
 from broker_node.mailbox.reports.deadlocks import BlockedMailbox
 from broker_node.mailbox.reports.fullness import ALERT_PERCENT, FullnessReporter, QuotaNeed
 from broker_node.mailbox.reports.kept_errors import KEPT_ERROR, check_deferred
@@ -48,8 +47,9 @@ from broker_node.mailbox.reports.stuck import Sample, examine
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP, UnreadMailboxes
 from broker_node.mailbox.reports.waiting import AGENT_GONE
 from broker_node.mailbox.reports.watchlist import SEEK_ROWS, ChangedRows, Watchlist
-from broker_node.mailbox.tasks.task_store import TaskRecord
-from broker_node.mailbox.tasks.wait_terms import PAUSED
+from broker_node.mailbox.state.delivery import StoredDelivery
+from broker_node.mailbox.state.task_record import TaskRecord
+from broker_node.mailbox.state.wait_terms import PAUSED
 from broker_node.storage.archive import ArchiveReader
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import (

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.task_store import TaskRecord
+from broker_node.mailbox.state.task_record import TaskRecord
 from broker_node.mailbox.tasks.tree import open_questions, question_fields, read_node
 from mq9.common.base.clock import Clock
 from mq9.common.config.limits import TREE_PAGE_BYTES

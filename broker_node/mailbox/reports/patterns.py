@@ -11,9 +11,9 @@ from typing import Any, Final
 
 import msgspec
 
+from broker_node.mailbox.listing import MailboxFilter, Page
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Definition
-from broker_node.mailbox.reports.listing import MailboxFilter, Page
 from broker_node.storage.interface import Row, Store, Table
 from broker_node.storage.layout import slot_range
 from broker_node.storage.records import verified_payload

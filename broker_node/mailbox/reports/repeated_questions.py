@@ -10,8 +10,9 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.state.task_record import Task
 from broker_node.mailbox.tasks.steps import Step, read_steps
-from broker_node.mailbox.tasks.task_store import Task, TaskStore
+from broker_node.mailbox.tasks.task_store import TaskStore
 from mq9.protocol.task_states import ASKING
 
 REPEATS: Final = 3  # Fewer prove nothing: a person can give two wrong answers in a row.

@@ -13,12 +13,12 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import Any, Final, Protocol
 
+from broker_node.mailbox.listing import MailboxFilter, Page
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import HIDDEN_PREFIX, INTERNAL_PREFIX, Mailbox, StorageBackend
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reports.description import describe, describing_rows
 from broker_node.mailbox.reports.having import DEAD_LETTERS, look_for
-from broker_node.mailbox.reports.listing import MailboxFilter, Page
 from broker_node.mailbox.reports.patterns import find_matches
 from broker_node.mailbox.tasks.question_index import asking_tasks
 from broker_node.storage.interface import Row, Table

@@ -19,7 +19,8 @@ from broker_node.mailbox.reports.waiting import (
     Reason,
     WaitExplainer,
 )
-from broker_node.mailbox.tasks.task_store import Task, TaskRecord, TaskStore
+from broker_node.mailbox.state.task_record import Task, TaskRecord
+from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.storage.layout import SEQUENCE_BITS, unpack_task_order_key
 
 # The reasons that need a person, most important first: each can cause the later ones.

@@ -19,6 +19,7 @@ from typing import Final
 
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.waiting import CODES, Partition, WaitExplainer, fair_key_of
+from broker_node.mailbox.state.task_record import Labels, Task, TaskRecord
 from broker_node.mailbox.tasks.labels import (
     TAG_TIME_BYTES,
     identity_prefix,
@@ -26,7 +27,7 @@ from broker_node.mailbox.tasks.labels import (
     read_identity,
     tag_prefix,
 )
-from broker_node.mailbox.tasks.task_store import Labels, Task, TaskRecord, task_ids
+from broker_node.mailbox.tasks.task_store import task_ids
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import pack_u64, task_order_key, unpack_task_order_key
 from broker_node.storage.records import verified_payload

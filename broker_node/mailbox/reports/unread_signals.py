@@ -8,8 +8,8 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.state.task_record import StepLog
 from broker_node.mailbox.tasks.signals import read_signals
-from broker_node.mailbox.tasks.step_log import StepLog
 from broker_node.mailbox.tasks.steps import Step, read_steps
 from broker_node.mailbox.tasks.task_store import TaskStore
 from mq9.common.base.clock import Clock, shown_ms

@@ -18,22 +18,22 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import DeliveryPause, Mailbox
-from broker_node.mailbox.reading.delivery import DELAYED, NO_CONNECTION, READY
+from broker_node.mailbox.operations.dead_letters import MOVES
 from broker_node.mailbox.reading.fair_index import digest_of
-from broker_node.mailbox.reading.fetch_batch import responding_polls
 from broker_node.mailbox.reading.fetcher import Fetcher
-from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reports.description import pause_fields
 from broker_node.mailbox.reports.kept_errors import KEPT_ERROR, kept_error_advice
 from broker_node.mailbox.reports.repeated_questions import is_repeated
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP
 from broker_node.mailbox.routing.next_agent import handover_advice
-from broker_node.mailbox.tasks.task_store import Task, TaskRecord
+from broker_node.mailbox.state.delivery import DELAYED, NO_CONNECTION, READY
+from broker_node.mailbox.state.fetch_request import responding_polls
+from broker_node.mailbox.state.group import Group
+from broker_node.mailbox.state.task_record import Task, TaskRecord
+from broker_node.mailbox.state.wait_terms import CHILDREN, PAUSED, SIGNAL, SLEEP, Pause, Wait
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.tasks.tree import latest_node, read_nodes
 from broker_node.mailbox.tasks.versions import releases_of
-from broker_node.mailbox.tasks.wait_terms import CHILDREN, PAUSED, SIGNAL, SLEEP, Pause, Wait
-from broker_node.mailbox.writing.dead_letters import MOVES
 from broker_node.mailbox.writing.retention import Retention
 from broker_node.mailbox.writing.transfers import Transfers
 from mq9.common.base.clock import shown_ms

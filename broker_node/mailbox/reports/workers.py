@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.delivery import NO_CONNECTION
+from broker_node.mailbox.state.delivery import NO_CONNECTION
 from mq9.common.base.clock import Clock
 
 _EXAMINED_MAX: Final = 2000  # Waiting requests, and leases: one step of the event loop reads them.

@@ -1,1 +1,1 @@
-"""A partition's part in routing by capability: the recorded choices, and the load of mailboxes."""
+"""A partition's part in routing by capability: the recorded choices, and the next agent."""

@@ -12,7 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from broker_node.mailbox.model import RouteRequest, RoutingChoice
-from broker_node.mailbox.routing.survey import Load, Survey
+from broker_node.mailbox.shared.survey import Load, Survey
 from broker_node.registry.fit.query import FITS, Candidate
 from broker_node.registry.fit.successors import is_replica, matches_record
 from mq9.common.config.limits import ALTERNATIVES_MAX

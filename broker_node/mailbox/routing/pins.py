@@ -17,7 +17,7 @@ The pin of a conversation keeps its messages with one agent, for as long as that
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from hashlib import blake2b
 from typing import Final
@@ -27,11 +27,10 @@ from msgspec.structs import replace
 
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.holdings import holds
+from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import RoutingChoice
-from broker_node.mailbox.routing.load import ask_load
-from broker_node.mailbox.routing.survey import Load
+from broker_node.mailbox.shared.survey import Load
 from broker_node.mailbox.writing.transfers import ReplyDone, Transfers
-from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, pin_key, slot_of
 from broker_node.storage.records import verified_payload, with_checksum
@@ -125,13 +124,17 @@ def _tenant_prefix(tenant: str) -> bytes:
     return digest(tenant)[:8]
 
 
+# Asks for the load of a mailbox, which also says whether a task there holds an idempotency id. The
+# arguments are the address, the callback for the reply, and this id.
+AskLoad = Callable[[bytes, Callable[[Load], None], bytes], None]
+
+
 @holds(for_requests="_staged")
 class Pins:
     """Stores the pins of one partition, and answers the requests about them."""
 
-    def __init__(self, writer: MessageWriter, transfers: Transfers) -> None:
-        self._writer, self._transfers = writer, transfers
-        mailboxes = self._mailboxes = writer.mailboxes
+    def __init__(self, mailboxes: Mailboxes, transfers: Transfers, ask_load: AskLoad) -> None:
+        self._mailboxes, self._transfers, self._ask_load = mailboxes, transfers, ask_load
         self._backend = mailboxes.durable
         self._clock = mailboxes.clock
         self._staged: dict[bytes, Pin] = {}  # The pins whose commit has not returned, by key.
@@ -228,8 +231,7 @@ class Pins:
             return
         checked = replace(pin, until_ms=now_ms + _RECHECK_MS)
         self._stage(key, checked)
-        ask_load(
-            self._writer,
+        self._ask_load(
             pin.choice.routing.mail_address.encode(),
             partial(self._on_checked, key, checked),
             pin.identity,

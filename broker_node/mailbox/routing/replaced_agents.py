@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.routing.survey import Scout
+from broker_node.mailbox.shared.survey import Scout
 from mq9.common.base.clock import Clock
 from mq9.errors import Mq9Error
 

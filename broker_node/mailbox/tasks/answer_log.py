@@ -12,8 +12,9 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.approvals import AnswerRecord
-from broker_node.mailbox.tasks.task_store import Task, put_row
+from broker_node.mailbox.state.approvals import AnswerRecord
+from broker_node.mailbox.state.task_record import Task
+from broker_node.mailbox.tasks.task_store import put_row
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TaskRow, task_key
 from broker_node.storage.records import verified_payload

@@ -7,8 +7,9 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.task_store import Task, TaskRecord, TaskStore, latest_row, put_row
-from broker_node.mailbox.tasks.wait_terms import PAUSED
+from broker_node.mailbox.state.task_record import Task, TaskRecord
+from broker_node.mailbox.state.wait_terms import PAUSED
+from broker_node.mailbox.tasks.task_store import TaskStore, latest_row, put_row
 from broker_node.storage.layout import TaskRow
 from mq9.common.base.clock import Clock, shown_ms
 from mq9.common.config.limits import TASK_ATTEMPTS_KEPT, TRACEBACK_BYTES_MAX

@@ -15,7 +15,8 @@ import msgspec
 
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.task_store import Task, TaskStore
+from broker_node.mailbox.state.task_record import Task
+from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.mailbox.writing.transfers import ReplyDone, Transfers
 from mq9.common.config.limits import CLAIMS_MAX
 from mq9.errors import Mq9Error

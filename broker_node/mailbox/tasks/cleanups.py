@@ -14,10 +14,11 @@ from typing import Final
 
 from broker_node.mailbox.model import Mailbox, TaskOpening
 from broker_node.mailbox.reading.attempts import OVERDUE
+from broker_node.mailbox.state.task_record import StepLog, Task, TaskEvent, TaskRecord
 from broker_node.mailbox.tasks.inputs import Inputs
 from broker_node.mailbox.tasks.labels import add_labels
-from broker_node.mailbox.tasks.step_log import StepLog, drop_steps
-from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskRecord, TaskStore
+from broker_node.mailbox.tasks.step_log import drop_steps
+from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.mailbox.writing.admission import BROKER, Offer, admit
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.object_rows import ObjectRow, message_link_key

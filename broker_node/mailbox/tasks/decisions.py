@@ -10,11 +10,12 @@ from __future__ import annotations
 from typing import Final
 
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.state.task_record import Task
 from broker_node.mailbox.tasks.inputs import Inputs
 from broker_node.mailbox.tasks.ledger import missing_task
 from broker_node.mailbox.tasks.overdraft import check_task_capacity
 from broker_node.mailbox.tasks.steps import Step, Steps
-from broker_node.mailbox.tasks.task_store import Task, TaskStore
+from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.mailbox.tasks.versions import WorkerVersions
 from broker_node.mailbox.writing.writer import MessageWriter
 from mq9.errors import error

@@ -19,9 +19,10 @@ from typing import Final
 
 from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.state.task_record import Task, TaskEvent
 from broker_node.mailbox.tasks.copies import begin_sweep
 from broker_node.mailbox.tasks.notes import DropCopies, DropLetter, Erase, Note
-from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskStore
+from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.mailbox.tasks.tree import read_nodes
 from broker_node.mailbox.writing.opened_tasks import remember_task
 from broker_node.mailbox.writing.transfers import Transfers

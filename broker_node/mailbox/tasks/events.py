@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.state.task_record import Task, TaskEvent
 from broker_node.mailbox.tasks.copies import OF_TASK_LINE
 from broker_node.mailbox.tasks.task_rights import COPIES, may_pass_on
-from broker_node.mailbox.tasks.task_store import Task, TaskEvent
 from broker_node.mailbox.writing.admission import TASK_SESSION, NewMessage, Offer, copy_for_session
 from broker_node.mailbox.writing.transfers import Transfers
 from mq9.common.base.clock import Clock, shown_ms

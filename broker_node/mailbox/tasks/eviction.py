@@ -17,8 +17,8 @@ from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.eviction_log import Evicted
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.state.task_record import Rank, Task
 from broker_node.mailbox.tasks.ledger import (
-    Rank,
     find_ledger,
     ledger_of,
     oldest_first,
@@ -26,7 +26,7 @@ from broker_node.mailbox.tasks.ledger import (
     update_ledger,
 )
 from broker_node.mailbox.tasks.step_log import trim_log
-from broker_node.mailbox.tasks.task_store import Task, keep_ms
+from broker_node.mailbox.tasks.task_store import keep_ms
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import mailbox_range, unpack_task_order_key

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from broker_node.mailbox.state.wait_terms import parse_nodes
 from broker_node.mailbox.tasks.step_log import NUMBER_MAX
-from broker_node.mailbox.tasks.wait_terms import parse_nodes
 from mq9.common.config.limits import FREED_RANGES_MAX, TASK_SIGNALS_MAX
 from mq9.errors import error
 from mq9.protocol.requests import FreeRequest

@@ -11,8 +11,9 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.task_options import TaskOptions, options_in
-from broker_node.mailbox.tasks.task_store import Task, TaskStore, latest_row, put_row
+from broker_node.mailbox.state.task_options import TaskOptions, options_in
+from broker_node.mailbox.state.task_record import Task
+from broker_node.mailbox.tasks.task_store import TaskStore, latest_row, put_row
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.layout import TaskRow
 from broker_node.storage.object_rows import ObjectLink, ObjectRow

@@ -13,9 +13,10 @@ from typing import Final
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.fair_index import digest_of
 from broker_node.mailbox.reading.held_places import HeldPlaces
+from broker_node.mailbox.state.task_record import Task
+from broker_node.mailbox.state.wait_terms import Wait
 from broker_node.mailbox.tasks.steps import Step
-from broker_node.mailbox.tasks.task_store import Task, TaskStore
-from broker_node.mailbox.tasks.wait_terms import Wait
+from broker_node.mailbox.tasks.task_store import TaskStore
 
 # A worker counts its backoff from the reply to its failure, which a failover can delay.
 _REPLY_MS: Final = 60_000

@@ -11,8 +11,9 @@ from typing import Final
 
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.fetcher import Fetcher
-from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.tasks.task_store import OWN_NODE, Task, TaskEvent, TaskStore
+from broker_node.mailbox.state.group import Group
+from broker_node.mailbox.state.task_record import OWN_NODE, Task, TaskEvent
+from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.mailbox.tasks.update_terms import TaskUpdate
 from mq9.protocol.task_states import TaskState
 

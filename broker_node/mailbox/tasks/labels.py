@@ -24,8 +24,9 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.model import Mailbox, TaskOpening
-from broker_node.mailbox.tasks.task_store import Labels, Task, TaskRecord, TaskStore
-from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
+from broker_node.mailbox.staged_rows import read_row, stage_rows
+from broker_node.mailbox.state.task_record import Labels, Task, TaskRecord
+from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, StepRow, owner_of_ids, pack_u64, without_owner
 from broker_node.storage.records import verified_payload, with_checksum

@@ -15,14 +15,14 @@ All changes need an atomic block. docs/design/tasks.md#eviction has the reasons.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from enum import IntEnum
 from hashlib import blake2b
 from typing import Final
 
 import msgspec
 
 from broker_node.mailbox.model import Mailbox, TaskOpening
-from broker_node.mailbox.writing.staged_rows import Rows, read_row, stage_rows
+from broker_node.mailbox.staged_rows import Rows, read_row, stage_rows
+from broker_node.mailbox.state.task_record import Entry, Rank
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, StepRow, pack_u64, unpack_u64
 from broker_node.storage.records import verified_payload, with_checksum
@@ -31,25 +31,6 @@ from mq9.errors import Mq9Error, error
 
 TOMBSTONE_BYTES: Final = 128  # The estimated size of the three rows of a tombstone.
 _PAGE: Final = internal_bound("mailbox.ledger.page", 64)  # So many keys are read together.
-
-
-class Rank(IntEnum):
-    """What a finished task loses next. The numbers are on disk: append, never renumber."""
-
-    STEPS = 0  # The task has completed, and has steps, signals or live output.
-    READ = 1  # Its caller has read the result.
-    UNREAD = 2  # Also a task that can be retried, and the latest turn of a conversation.
-    # The task stays for its parent, clean-up or conversation, or as the way to its next agent.
-    NEEDED = 3
-    TOMBSTONE = 4  # The task is evicted.
-
-
-class Entry(msgspec.Struct, array_like=True, frozen=True):
-    """A task in the ledger. Stored as a msgpack array: append fields with defaults."""
-
-    rank: Rank
-    time_ms: int  # The order within the rank. For NEEDED, the next check; 0 means never.
-    size_bytes: int
 
 
 class Ledger(msgspec.Struct, array_like=True):

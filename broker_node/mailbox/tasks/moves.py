@@ -17,11 +17,12 @@ from broker_node.access.searches import Lane
 from broker_node.mailbox.model import Mailbox, RoutingChoice, TaskOpening
 from broker_node.mailbox.routing import next_agent
 from broker_node.mailbox.routing.pins import Follow, Pins
+from broker_node.mailbox.state.task_record import Task, TaskEvent
 from broker_node.mailbox.tasks.notes import MovedSignal, Signal
 from broker_node.mailbox.tasks.references import References
 from broker_node.mailbox.tasks.signals import latest_signals
 from broker_node.mailbox.tasks.task_rights import MOVES, may_pass_on
-from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskStore
+from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.mailbox.writing.admission import NEXT_AGENT, Offer, admit, with_policy_tags
 from broker_node.mailbox.writing.screening import BROKER_USER
 from broker_node.mailbox.writing.transfers import Transfers

@@ -10,13 +10,14 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.state.task_record import OWN_NODE, TaskRecord
 from broker_node.mailbox.tasks.question_index import (
     NewQuestions,
     durable_new_questions,
     latest_new_questions,
     put_new_questions,
 )
-from broker_node.mailbox.tasks.task_store import OWN_NODE, TaskRecord, TaskStore
+from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.mailbox.tasks.tree import Node, open_questions, question_id, read_node
 from mq9.common.config.bounds import internal_bound
 

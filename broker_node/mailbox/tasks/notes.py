@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from broker_node.mailbox.tasks.task_store import Letter, MemberState
+from broker_node.mailbox.state.task_record import Letter, MemberState
 from broker_node.mailbox.tasks.tree import Node
 
 

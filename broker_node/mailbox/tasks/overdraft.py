@@ -8,7 +8,7 @@ greedy task blocks no others. See docs/design/tasks.md#overdraft.
 from __future__ import annotations
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.task_store import Task
+from broker_node.mailbox.state.task_record import Task
 from broker_node.mailbox.writing.writer import MessageWriter
 from mq9.common.config.limits import (
     DISK_ALLOWANCE_FRACTION,

@@ -19,10 +19,10 @@ from typing import Final
 
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.state.task_record import StepLog, Task
 from broker_node.mailbox.tasks.packs import pack, pack_steps
-from broker_node.mailbox.tasks.step_log import StepLog
 from broker_node.mailbox.tasks.steps import has_object, read_steps
-from broker_node.mailbox.tasks.task_store import Task, TaskStore
+from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import StepRow, TaskRow, step_key, task_key
 from broker_node.storage.records import with_checksum

@@ -23,8 +23,9 @@ from typing import Final
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, StorageBackend
 from broker_node.mailbox.quota_use import Fill, ResourceUse
+from broker_node.mailbox.state.task_record import Rank
 from broker_node.mailbox.tasks.eviction import Eviction, FinishedPage, Goal
-from broker_node.mailbox.tasks.ledger import Rank, find_ledger, ledger_of
+from broker_node.mailbox.tasks.ledger import find_ledger, ledger_of
 from broker_node.mailbox.writing.retention import Retention
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import mailbox_range, shard_range, unpack_task_order_key, unpack_u64

@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
+from broker_node.mailbox.staged_rows import read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import StepRow, pack_u64
 from broker_node.storage.records import verified_payload, with_checksum

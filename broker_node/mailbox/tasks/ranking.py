@@ -12,16 +12,15 @@ from typing import Final
 
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.state.task_record import Entry, Rank, Task, TaskRecord
 from broker_node.mailbox.tasks.ledger import (
-    Entry,
-    Rank,
     find_ledger,
     latest_turn,
     replace_entry,
     set_latest_turn,
 )
 from broker_node.mailbox.tasks.step_log import estimate_older_log
-from broker_node.mailbox.tasks.task_store import Task, TaskRecord, TaskStore
+from broker_node.mailbox.tasks.task_store import TaskStore
 from mq9.common.config.limits import SUBTASK_CHECK_S
 from mq9.protocol.task_states import TaskState
 

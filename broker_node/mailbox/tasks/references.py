@@ -17,17 +17,11 @@ from contextlib import suppress
 
 from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.state.task_record import OWN_NODE, MemberState, Task, TaskEvent, TaskRecord
 from broker_node.mailbox.tasks.notes import Lost, MemberMoved, Note, Probe
 from broker_node.mailbox.tasks.subtasks import Subtasks
 from broker_node.mailbox.tasks.task_groups import TaskGroups
-from broker_node.mailbox.tasks.task_store import (
-    OWN_NODE,
-    MemberState,
-    Task,
-    TaskEvent,
-    TaskRecord,
-    TaskStore,
-)
+from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
 from mq9.common.config.limits import SUBTASK_CHECK_S

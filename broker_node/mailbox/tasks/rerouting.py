@@ -32,13 +32,14 @@ import msgspec
 from broker_node.base.coroutines import spawn
 from broker_node.base.holdings import holds
 from broker_node.mailbox.model import Mailbox, RouteRequest, RoutingChoice, TaskOpening
-from broker_node.mailbox.reading.delivery import DELAYED
 from broker_node.mailbox.routing import next_agent
 from broker_node.mailbox.routing.replaced_agents import ReplacedAgents
-from broker_node.mailbox.routing.survey import AgentPresence, RerouteQuery, Scout, Survey
+from broker_node.mailbox.shared.survey import AgentPresence, RerouteQuery, Scout, Survey
+from broker_node.mailbox.state.delivery import DELAYED
+from broker_node.mailbox.state.task_record import Task, TaskRecord
 from broker_node.mailbox.tasks.backlog import next_iteration, routed_backlog
 from broker_node.mailbox.tasks.moves import RETRY_MS, Destination, Moves, TaskSighting
-from broker_node.mailbox.tasks.task_store import Task, TaskRecord, TaskStore
+from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.mailbox.writing.transfers import ReplyDone
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.registry.pulses import NEVER_MS

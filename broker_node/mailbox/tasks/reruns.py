@@ -12,9 +12,10 @@ from msgspec.structs import replace
 
 from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.model import DeadLetterReceipt, Mailbox
+from broker_node.mailbox.state.task_record import Letter, Task, TaskEvent
 from broker_node.mailbox.tasks.labels import on_rerun
 from broker_node.mailbox.tasks.notes import DropLetter, LetterStored
-from broker_node.mailbox.tasks.task_store import Letter, Task, TaskEvent, TaskStore
+from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
 from mq9.errors import Mq9Error

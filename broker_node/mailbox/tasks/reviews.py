@@ -13,17 +13,11 @@ import msgspec
 from msgspec.structs import replace
 
 from broker_node.mailbox.model import DeadLetterReceipt, Mailbox, Transfer
+from broker_node.mailbox.state.task_record import Letter, Task, TaskEvent
 from broker_node.mailbox.tasks.events import SessionCopies
 from broker_node.mailbox.tasks.labels import add_labels, add_tags
 from broker_node.mailbox.tasks.notes import DropLetter, LetterDeleted, LetterStored
-from broker_node.mailbox.tasks.task_store import (
-    Letter,
-    Task,
-    TaskEvent,
-    TaskStore,
-    latest_row,
-    put_row,
-)
+from broker_node.mailbox.tasks.task_store import TaskStore, latest_row, put_row
 from broker_node.mailbox.writing.admission import NewMessage, from_transfer
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter

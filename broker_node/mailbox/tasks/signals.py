@@ -12,11 +12,12 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.staged_rows import Rows, read_row, stage_rows
+from broker_node.mailbox.state.task_record import StepLog, Task
 from broker_node.mailbox.tasks.notes import Signal
-from broker_node.mailbox.tasks.step_log import StepLog, expire_signal_id
-from broker_node.mailbox.tasks.task_store import Task, TaskStore
+from broker_node.mailbox.tasks.step_log import expire_signal_id
+from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.mailbox.tasks.waits import Waits
-from broker_node.mailbox.writing.staged_rows import Rows, read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import StepRow, pack_u64, step_key, unpack_u64
 from broker_node.storage.records import verified_payload, with_checksum

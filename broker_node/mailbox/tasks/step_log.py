@@ -16,22 +16,19 @@ deletes its rows.
 
 from __future__ import annotations
 
-import secrets
 from typing import Final
 
-import msgspec
-
 from broker_node.base.callbacks import ignore_result
+from broker_node.mailbox.files import ROWS_PER_LINK
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.writing.files import ROWS_PER_LINK
-from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
+from broker_node.mailbox.staged_rows import read_row, stage_rows
+from broker_node.mailbox.state.task_record import StepLog
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, StepRow, pack_u64, step_key, unpack_u64
 from broker_node.storage.object_rows import step_link_key
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import RECLAIM_PER_TICK, STEP_PAGE_BYTES
-from mq9.protocol.usage import Usage
 
 JOURNAL_FORMAT: Final = 2  # The newest format: see docs/design/replay.md#journal.
 NUMBER_MAX: Final = (1 << 63) - 1  # The highest number of a row.
@@ -41,62 +38,6 @@ _DELETED_TOGETHER: Final = internal_bound(
 )
 _BYTES_PER_ROW: Final = 16 * 1024  # Reading so many bytes takes as long as deleting a row.
 _SAMPLE_ROWS: Final = 16
-
-
-class StepLog(msgspec.Struct, array_like=True):
-    """The counters of a task that has steps or signals, or has waited.
-
-    Stored as a msgpack array: append fields with defaults.
-    """
-
-    id: int = msgspec.field(default_factory=lambda: secrets.randbits(63))
-    last: int = 0  # The highest number that a step has had.
-    # The first and last number of each run of steps that are neither dropped nor freed.
-    ranges: list[tuple[int, int]] = []
-    round: int = 0  # The number of retries that have discarded work.
-    retried_at: int = 0  # `last` at the latest retry.
-    cleanup: int = 0  # The number of the first step of the kind `cleanup`; 0 if there is none.
-    overdraft_bytes: int = 0  # Only release 0.6 uses this field.
-    signals: int = 0  # The number of the latest signal.
-    # The tier and id of the placeholder message from waits.py, until it is processed.
-    continuation: tuple[int, int] | None = None
-    # The model usage of all steps, also of those that a retry has dropped.
-    usage: Usage | None = None
-    # The estimated size of the steps and signals with their objects; 0 in a log of release 0.6.
-    size_bytes: int = 0
-    has_checkpoint: bool = False
-    is_trimmed: bool = False  # `trim_log` has removed rows.
-    trimmed_signals: int = 0
-    journal: int = 0  # The format of the steps, which a worker must know.
-    # The worker versions that have paused the task at its current message.
-    refused: tuple[str, ...] = ()
-    # `last` at the latest snapshot that has freed rows; 0 if the steps are complete.
-    saved_at: int = 0
-    freed_signals: int = 0
-    warnings: int = 0  # The number of rows of the kind `warning`, including dropped and freed ones.
-    has_sealed_decision: bool = False  # The task is sealed, and has had a row of the kind `repair`.
-    has_corrected_input: bool = False  # The steps can contain an answer for another input.
-    corrected_at: int = 0  # `last` at the latest corrected input; 0 if that has kept no step.
-    kept_error: int = 0  # The number of the open notice of a kept error; 0 if there is none.
-    kept_call: str = ""  # The name of its call; empty if the notice does not have it.
-
-    @property
-    def has_rows(self) -> bool:
-        """Whether the task has steps or signals."""
-        return bool(self.ranges) or self.signals > self.trimmed_signals
-
-    @property
-    def count(self) -> int:
-        """The number of steps."""
-        return sum([last - first + 1 for first, last in self.ranges])
-
-    def add(self) -> int:
-        """Count a new step, and return its number."""
-        is_adjacent = bool(self.ranges) and self.ranges[-1][1] == self.last
-        self.last += 1
-        first = self.ranges.pop()[0] if is_adjacent else self.last
-        self.ranges.append((first, self.last))
-        return self.last
 
 
 def drop_steps(mailbox: Mailbox, log: StepLog, number: int, now_ms: int) -> None:

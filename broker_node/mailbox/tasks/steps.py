@@ -12,11 +12,11 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.state.task_record import StepLog, Task
+from broker_node.mailbox.state.wait_terms import check_name, due_time
 from broker_node.mailbox.tasks.inputs import Inputs
 from broker_node.mailbox.tasks.packs import is_pack, unpack_steps
-from broker_node.mailbox.tasks.step_log import StepLog
-from broker_node.mailbox.tasks.task_store import Task, TaskStore
-from broker_node.mailbox.tasks.wait_terms import check_name, due_time
+from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import StepRow, step_key, unpack_u64

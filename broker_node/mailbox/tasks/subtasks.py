@@ -35,18 +35,12 @@ from msgspec.structs import replace
 from broker_node.access.control import Need
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, StorageBackend, TaskOpening
+from broker_node.mailbox.state.task_record import OWN_NODE, Task, TaskEvent, TaskRecord
 from broker_node.mailbox.tasks.answer_log import put_answer
 from broker_node.mailbox.tasks.labels import label_as_freed
 from broker_node.mailbox.tasks.notes import Cancel, Dismiss, Lost, Probe, Report
 from broker_node.mailbox.tasks.task_groups import TaskGroups
-from broker_node.mailbox.tasks.task_store import (
-    OWN_NODE,
-    Task,
-    TaskEvent,
-    TaskRecord,
-    TaskStore,
-    put_row,
-)
+from broker_node.mailbox.tasks.task_store import TaskStore, put_row
 from broker_node.mailbox.tasks.tree import (
     Node,
     latest_node,

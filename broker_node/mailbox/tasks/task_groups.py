@@ -28,11 +28,12 @@ import msgspec
 
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.staged_rows import Rows, is_staged, read_row, stage_rows
+from broker_node.mailbox.state.task_record import Task, TaskEvent
 from broker_node.mailbox.tasks.notes import Cancel
-from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskStore, keep_ms
-from broker_node.mailbox.writing.staged_rows import Rows, is_staged, read_row, stage_rows
+from broker_node.mailbox.tasks.task_store import TaskStore, keep_ms
+from broker_node.mailbox.unused import count_unused
 from broker_node.mailbox.writing.transfers import Transfers
-from broker_node.mailbox.writing.unused import count_unused
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, TaskGroupRow, pack_u64, task_key

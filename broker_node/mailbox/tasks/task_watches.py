@@ -10,64 +10,20 @@ A registered watch either has a timer or is in `_due`, never both.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
-from broker_node.base.callbacks import Done
 from broker_node.base.timers import RUN_MAX
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import ConnectionId, Mailbox
+from broker_node.mailbox.state.task_watch import TaskWatch
 from broker_node.mailbox.tasks.task_store import TaskStore
 from mq9.common.config.limits import TASK_REPLIES_PER_SLICE
 from mq9.errors import Mq9Error, error
 
 if TYPE_CHECKING:
     from broker_node.base.timers import Timer
-    from mq9.access.principal import Principal
 
 _BLOCKED_S: Final = 0.01  # The pause after a turn in which no connection could take replies.
-
-
-class Client(Protocol):
-    """The connection of a request, as far as a watch needs it."""
-
-    id: ConnectionId
-
-
-class Request(Protocol):
-    """What a watch needs of its request."""
-
-    reply_to: bytes
-
-    @property
-    def client(self) -> Client: ...
-
-    @property
-    def account(self) -> Principal: ...
-
-    def is_ready(self) -> bool:
-        """Whether the socket of the client can take a reply."""
-
-
-@dataclass(slots=True, eq=False)
-class TaskWatch:
-    """One request that waits."""
-
-    mailbox: Mailbox
-    task: bytes
-    after: int  # The request waits for an event with a higher generation.
-    request: Request
-    done: Done
-    # The condition of a request that waits for something other than an event of one task.
-    has_news: Callable[[], bool] | None = None
-    is_for_parts: bool = False  # New parts of live output can end the wait too.
-    timer: Timer | None = None  # None if the request is due.
-    owner: ConnectionId = 0
-    account: str = ""  # The user or network of this connection.
-
-    def __post_init__(self) -> None:
-        self.owner, self.account = self.request.client.id, self.request.account.name
 
 
 class TaskWatches:

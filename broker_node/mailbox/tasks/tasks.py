@@ -47,7 +47,11 @@ from broker_node.mailbox.model import (
     TaskOpening,
     Transfer,
 )
-from broker_node.mailbox.reading.delivery import (
+from broker_node.mailbox.reading.group_store import GroupStore
+from broker_node.mailbox.routing.pins import Pins
+from broker_node.mailbox.shared.survey import Scout
+from broker_node.mailbox.state.approvals import AnswerRecord, claim_in, record_of
+from broker_node.mailbox.state.delivery import (
     ACKED,
     CLAIMED,
     DELAYED,
@@ -55,12 +59,10 @@ from broker_node.mailbox.reading.delivery import (
     Lease,
     StoredDelivery,
 )
-from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.reading.group_store import GroupStore
-from broker_node.mailbox.routing.pins import Pins
-from broker_node.mailbox.routing.survey import Scout
+from broker_node.mailbox.state.group import Group
+from broker_node.mailbox.state.task_options import inherit, options_in
+from broker_node.mailbox.state.task_record import OWN_NODE, Task, TaskEvent, TaskRecord
 from broker_node.mailbox.tasks.answer_log import put_answer
-from broker_node.mailbox.tasks.approvals import AnswerRecord, claim_in, record_of
 from broker_node.mailbox.tasks.attempt_log import put_traceback
 from broker_node.mailbox.tasks.backfill import LabelBackfill
 from broker_node.mailbox.tasks.cleanups import Cleanups
@@ -113,15 +115,7 @@ from broker_node.mailbox.tasks.step_log import free_steps
 from broker_node.mailbox.tasks.steps import Step, Steps
 from broker_node.mailbox.tasks.subtasks import Subtasks
 from broker_node.mailbox.tasks.task_groups import Member, TaskGroups
-from broker_node.mailbox.tasks.task_options import inherit, options_in
-from broker_node.mailbox.tasks.task_store import (
-    OWN_NODE,
-    Task,
-    TaskEvent,
-    TaskRecord,
-    TaskStore,
-    keep_ms,
-)
+from broker_node.mailbox.tasks.task_store import TaskStore, keep_ms
 from broker_node.mailbox.tasks.task_watches import TaskWatches
 from broker_node.mailbox.tasks.tree import Node
 from broker_node.mailbox.tasks.turn_queue import TurnQueues

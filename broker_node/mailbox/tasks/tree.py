@@ -12,10 +12,11 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.approvals import AnswerRecord
-from broker_node.mailbox.tasks.questions import Ask
-from broker_node.mailbox.tasks.task_store import OWN_NODE, TaskRecord, TaskStore, latest_row
-from broker_node.mailbox.tasks.wait_terms import PAUSED
+from broker_node.mailbox.state.approvals import AnswerRecord
+from broker_node.mailbox.state.questions import Ask
+from broker_node.mailbox.state.task_record import OWN_NODE, TaskRecord
+from broker_node.mailbox.state.wait_terms import PAUSED
+from broker_node.mailbox.tasks.task_store import TaskStore, latest_row
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TaskRow, task_key
 from broker_node.storage.records import verified_payload

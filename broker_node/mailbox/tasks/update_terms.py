@@ -5,10 +5,10 @@ from __future__ import annotations
 import msgspec
 
 from broker_node.mailbox.model import ConnectionId
+from broker_node.mailbox.state.questions import Ask
+from broker_node.mailbox.state.wait_terms import Pause, Wait
 from broker_node.mailbox.tasks.freeing import Freed
-from broker_node.mailbox.tasks.questions import Ask
 from broker_node.mailbox.tasks.steps import Step
-from broker_node.mailbox.tasks.wait_terms import Pause, Wait
 from broker_node.storage.object_rows import ObjectLink
 from mq9.protocol.task_states import ASKING, ENDED, TaskState
 

@@ -1,7 +1,7 @@
 """Decides which workers may run a task.
 
 A worker must know the journal format of the task, and must not have a version that has paused it. A
-paused task keeps its message, which the group reserves for other versions (reading/reserved.py).
+paused task keeps its message, which the group reserves for other versions (state/reserved.py).
 For a short time after a wait, the worker that has the run in memory is preferred.
 docs/design/replay.md#worker-versions has the reasons.
 """
@@ -10,14 +10,15 @@ from __future__ import annotations
 
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.declines import waits_for_others
-from broker_node.mailbox.reading.delivery import NO_CONNECTION, Delivery, Lease, WorkerVersion
-from broker_node.mailbox.reading.fetch_batch import responding_polls
 from broker_node.mailbox.reading.fetcher import Fetcher
-from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.reading.parking import polls_of_worker
-from broker_node.mailbox.reading.reserved import WorkerRequirements
-from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskRecord, TaskStore
-from broker_node.mailbox.tasks.wait_terms import Pause
+from broker_node.mailbox.state.delivery import NO_CONNECTION, Delivery, Lease, WorkerVersion
+from broker_node.mailbox.state.fetch_request import responding_polls
+from broker_node.mailbox.state.group import Group
+from broker_node.mailbox.state.parking import polls_of_worker
+from broker_node.mailbox.state.reserved import WorkerRequirements
+from broker_node.mailbox.state.task_record import Task, TaskEvent, TaskRecord
+from broker_node.mailbox.state.wait_terms import Pause
+from broker_node.mailbox.tasks.task_store import TaskStore
 from mq9.common.config.limits import (
     DECLINED_TASK_WAIT_MS,
     PAUSED_VERSIONS_KEPT,

@@ -22,13 +22,13 @@ from __future__ import annotations
 from typing import Final
 
 from broker_node.mailbox.model import Mailbox, MessageRef
+from broker_node.mailbox.state.task_options import inherit
+from broker_node.mailbox.state.task_record import StepLog, Task, TaskEvent
+from broker_node.mailbox.state.wait_terms import Wait
 from broker_node.mailbox.tasks.inputs import Inputs
-from broker_node.mailbox.tasks.step_log import StepLog
 from broker_node.mailbox.tasks.subtasks import Subtasks
-from broker_node.mailbox.tasks.task_options import inherit
-from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskStore
+from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.mailbox.tasks.tree import Node, latest_node
-from broker_node.mailbox.tasks.wait_terms import Wait
 from broker_node.mailbox.writing.admission import BROKER, Offer, admit
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.records import message_size

@@ -41,8 +41,8 @@ import msgspec
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, MessageRef
+from broker_node.mailbox.staged_rows import Rows, is_staged, read_row, stage_rows
 from broker_node.mailbox.writing.admission import NewMessage, from_delayed
-from broker_node.mailbox.writing.staged_rows import Rows, is_staged, read_row, stage_rows
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter, SendDone
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import (

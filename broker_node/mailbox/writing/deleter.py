@@ -23,9 +23,9 @@ from broker_node.mailbox.archive.archiver import Archiver
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, MessageRef
 from broker_node.mailbox.reading.fair_index import digest_of, last_fair_ids, stage_key_removal
-from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
-from broker_node.mailbox.writing.replaced import is_replaced
+from broker_node.mailbox.reading.replaced import is_replaced
+from broker_node.mailbox.state.group import Group
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import (
     TIERS,

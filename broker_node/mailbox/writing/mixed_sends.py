@@ -19,10 +19,10 @@ from typing import Final, Protocol, TypeVar
 import msgspec
 
 from broker_node.base.loops import PLAIN_RECORD_BYTES, stage_part
+from broker_node.mailbox.capacity import CapacityLimits
 from broker_node.mailbox.host import PartitionHost
+from broker_node.mailbox.idempotency import IdempotencyIds, NewIds
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.writing.capacity import CapacityLimits
-from broker_node.mailbox.writing.idempotency import IdempotencyIds, NewIds
 from broker_node.mailbox.writing.writer import ROWS_MAX, stage_plain
 from broker_node.storage.commit import Commit
 from broker_node.storage.interface import Table

@@ -17,7 +17,7 @@ import msgspec
 
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
+from broker_node.mailbox.staged_rows import read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, StepRow, step_key
 from broker_node.storage.records import verified_payload, with_checksum

@@ -44,11 +44,11 @@ from broker_node.mailbox.host import ArchivePace
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import UNTIL_ACKED, Mailbox, StorageBackend
 from broker_node.mailbox.quota_use import Fill
-from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
+from broker_node.mailbox.state.group import Group
+from broker_node.mailbox.unused import read_unused, unused_of
 from broker_node.mailbox.writing.deleter import MessageDeleter
 from broker_node.mailbox.writing.opened_tasks import remember_task
-from broker_node.mailbox.writing.unused import read_unused, unused_of
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import TIERS, mailbox_range, shard_range, tier_range, unpack_u64
 from broker_node.storage.records import MessageMetadata, unpack_message, unpack_metadata

@@ -55,10 +55,10 @@ import msgspec
 
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.mailbox.awaited import AwaitedMailboxes, Resume
+from broker_node.mailbox.files import HOLD_ENDS
 from broker_node.mailbox.model import Definition, Mailbox, StorageBackend, Transfer
 from broker_node.mailbox.writing.admission import Offer, admit, from_transfer
 from broker_node.mailbox.writing.delay_queue import DelayQueue
-from broker_node.mailbox.writing.files import HOLD_ENDS
 from broker_node.mailbox.writing.restored_transfers import RestoredTransfers
 from broker_node.mailbox.writing.transfer_queue import SlotPair, TransferQueue, waiting_pairs
 from broker_node.mailbox.writing.writer import MessageWriter

@@ -39,9 +39,9 @@ from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import KeyedMessage, Mailbox, MessageRef
 from broker_node.mailbox.reading.fair_index import digest_in, stage_key, stage_key_removal
 from broker_node.mailbox.reading.fetcher import Fetcher
+from broker_node.mailbox.reading.replaced import mark_replaced
 from broker_node.mailbox.writing.admission import NewMessage
 from broker_node.mailbox.writing.deleter import MessageDeleter
-from broker_node.mailbox.writing.replaced import mark_replaced
 from broker_node.mailbox.writing.retention import Retention
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import (

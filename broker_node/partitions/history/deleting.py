@@ -19,7 +19,8 @@ from typing import Final
 from broker_node.base.callbacks import ignore_result
 from broker_node.base.scans import Scan
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.ledger import Rank, ledger_of
+from broker_node.mailbox.state.task_record import Rank
+from broker_node.mailbox.tasks.ledger import ledger_of
 from broker_node.partitions.history.walk import (
     DELETING_OWNER,
     MAILBOX_ROWS,

@@ -44,6 +44,23 @@ _COMMAND_LINE: Final = {
     "diagnosis": "bench check console errors own_brokers top version",
     "protocols": "jetstream mqtt",
 }
+# The modules of `broker_node.mailbox`, by their folder in release 0.10 and their folder today.
+_MAILBOX: Final = {
+    ("context", "shared"): "histories",
+    ("reading", "shared"): "holders waits",
+    ("reading", "state"): "delivery filters group pace parking reserved",
+    ("reports", ""): "listing",
+    ("reports", "shared"): "flows",
+    ("routing", "reports"): "load",
+    ("routing", "shared"): "survey",
+    ("tasks", "operations"): "answers",
+    ("tasks", "reading"): "staged_tasks",
+    ("tasks", "shared"): "joined_parts live_outputs output",
+    ("tasks", "state"): "approvals questions task_options wait_terms",
+    ("writing", ""): "capacity deletion_log files idempotency older_ids staged_rows unused",
+    ("writing", "operations"): "dead_letters reclaimer sends",
+    ("writing", "reading"): "replaced",
+}
 
 
 def _grouped(earlier_package: str, package: str, folders: dict[str, str]) -> dict[str, str]:
@@ -58,6 +75,13 @@ def _grouped(earlier_package: str, package: str, folders: dict[str, str]) -> dic
 ALIASES: Final = {
     **_grouped("mq9", "mq9.common", _COMMON),
     **_grouped("mq9.cli", "mq9.cli", _COMMAND_LINE),
+    **{
+        f"broker_node.mailbox.{earlier}.{name}": ".".join(
+            filter(None, ("broker_node.mailbox", folder, name))
+        )
+        for (earlier, folder), names in _MAILBOX.items()
+        for name in names.split()
+    },
     "mq9.cli.backup_moment": "broker_node.maintenance.backup_moment",
     "mq9.cli.backup_part": "broker_node.maintenance.backup_part",
     "mq9.cli.cluster_files": "broker_node.maintenance.cluster_files",
@@ -174,7 +198,7 @@ ALIASES: Final = {
     "broker_node.ready": "broker_node.process.ready",
     "broker_node.server": "broker_node.process.server",
     "broker_node.cluster.replication.room": "broker_node.cluster.replication.free_space",
-    "broker_node.mailbox.writing.room": "broker_node.mailbox.writing.capacity",
+    "broker_node.mailbox.writing.room": "broker_node.mailbox.capacity",
     "broker_node.storage.backup_room": "broker_node.storage.backup_space",
 }
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from bench.context import conversations, replay
-from broker_node.mailbox.context.histories import Histories
+from broker_node.mailbox.shared.histories import Histories
 from broker_node.registry.embedder import Embedder
 from mq9.access.principal import Identity, Principal
 from mq9.common.config.limits import CONTEXT_EMBEDDING_S

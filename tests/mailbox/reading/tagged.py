@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.state.group import Group
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.memory_store import MemoryStore
 from mq9.testing.broker import InProcessBroker, header_block

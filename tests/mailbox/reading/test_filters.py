@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from broker_node.mailbox.reading.filters import FILTERS_KEPT
+from broker_node.mailbox.state.filters import FILTERS_KEPT
 from mq9.common.config.limits import FAIR_GAPS_MAX, SCAN_ROWS, UNACKED_PER_GROUP_MAX
 from tests.mailbox.reading.tagged import TaggedBox, box
 

@@ -6,8 +6,8 @@ import gc
 
 import pytest
 
-from broker_node.mailbox.reading.delivery import READY, Delivery, Lease
-from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.state.delivery import READY, Delivery, Lease
+from broker_node.mailbox.state.group import Group
 
 NORMAL = 2
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from broker_node.mailbox.reading.fetch_batch import responding_polls
+from broker_node.mailbox.state.fetch_request import responding_polls
 from mq9.common.config.limits import RECONNECT_S
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.support.server import ServerProcess

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.state.group import Group
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.mailbox.crashing_broker import CrashingBroker
 

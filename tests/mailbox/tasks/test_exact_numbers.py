@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from broker_node.mailbox.tasks.questions import as_json
+from broker_node.mailbox.state.questions import as_json
 from mq9.testing.broker import InProcessBroker
 from tests.mailbox.tasks.commands import fetch, send, update
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from broker_node.mailbox.tasks.output import Output, Part
+from broker_node.mailbox.shared.output import Output, Part
 from broker_node.storage.interface import Table
 from mq9.access.principal import Principal
 from mq9.common.config import limits

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from broker_node.mailbox.reading.group_store import FetchParams
+from broker_node.mailbox.state.fetch_request import FetchParams
 from mq9.protocol.headers import delivery_header, parse_send_headers, with_task
 from mq9.testing.broker import InProcessClient, header_block
 from tests.mailbox.reading.workers import Worker

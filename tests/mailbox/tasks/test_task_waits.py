@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import pytest
 
-from broker_node.mailbox.reading.waits import WaitLimiter
+from broker_node.mailbox.shared.waits import WaitLimiter
 from mq9.common.config.limits import (
     SCANS_PER_CONNECTION_MAX,
     TASK_WAITERS_MAX,

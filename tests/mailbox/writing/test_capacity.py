@@ -8,8 +8,8 @@ from typing import Any, Final
 
 import pytest
 
-from broker_node.mailbox.reading.delivery import Delivery
-from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.state.delivery import Delivery
+from broker_node.mailbox.state.group import Group
 from broker_node.storage.lmdb_store import LmdbStore
 from mq9.errors import error
 from mq9.protocol.message import StoredMessage

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from broker_node.mailbox.writing.idempotency import ENTRIES_MAX, ENTRY, split_entries
+from broker_node.mailbox.idempotency import ENTRIES_MAX, ENTRY, split_entries
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import dedup_key, mailbox_id, pack_u64, shared_ids_key, unpack_u64
 from broker_node.storage.memory_store import MemoryStore

@@ -11,7 +11,7 @@ import msgspec
 from broker_node.commands.feeds import FEED_FETCH, FEED_PREFIX, FOUND, FeedFetch
 from broker_node.commands.forwardable import NullClient
 from broker_node.commands.request import Request
-from broker_node.mailbox.reading.group_store import ALL_TIERS
+from broker_node.mailbox.state.fetch_request import ALL_TIERS
 from broker_node.protocols.mqtt.interfaces import Session
 from broker_node.protocols.mqtt.publishing import DeviceTerms
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions, WantedSession

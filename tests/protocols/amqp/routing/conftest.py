@@ -12,7 +12,7 @@ from pamqp.decode import field_table
 
 from broker_node.commands.feeds import FeedFetch
 from broker_node.dispatch.port import Port
-from broker_node.mailbox.reading.group_store import ALL_TIERS
+from broker_node.mailbox.state.fetch_request import ALL_TIERS
 from broker_node.protocols.amqp.errors import amqp_error
 from broker_node.protocols.amqp.routing.client import Routing
 from broker_node.protocols.amqp.routing.requests import RoutingExtension

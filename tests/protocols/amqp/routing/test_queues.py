@@ -6,7 +6,7 @@ import pytest
 from pamqp.commands import Queue
 
 from broker_node.commands.feeds import FeedFetch
-from broker_node.mailbox.reading.group_store import ALL_TIERS
+from broker_node.mailbox.state.fetch_request import ALL_TIERS
 from mq9.common.config.limits import AMQP_OWNER_WAIT_S, AMQP_ROOM_S
 from mq9.testing.broker import header_block
 from tests.protocols.amqp.routing.conftest import deaths_of

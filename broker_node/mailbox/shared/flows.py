@@ -20,7 +20,7 @@ from mq9.protocol.task_states import ENDED, OUTCOMES, TaskState
 
 if TYPE_CHECKING:
     from broker_node.mailbox.model import Mailbox
-    from broker_node.mailbox.tasks.task_store import TaskRecord
+    from broker_node.mailbox.state.task_record import TaskRecord
 
 READ_FLOWS: Final = b"$mq9.IN.TASK.FLOWS"
 STATES: Final = tuple(state.value for state in (TaskState.SUBMITTED, *OUTCOMES))

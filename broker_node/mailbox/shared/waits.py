@@ -27,7 +27,7 @@ from mq9.common.config.limits import (
 from mq9.errors import error
 
 if TYPE_CHECKING:
-    from broker_node.mailbox.reading.group_store import FetchParams
+    from broker_node.mailbox.state.fetch_request import FetchParams
 
 
 @holds(

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from broker_node.mailbox.reading.delivery import Holder
+from broker_node.mailbox.state.delivery import Holder
 
 # Gets the id that the connection has on this broker, or NO_CONNECTION if it has ended.
 OnFound = Callable[[int], None]

@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.delivery import Delivery
 from broker_node.mailbox.reading.fair_index import last_fair_ids
 from broker_node.mailbox.reading.fetch_batch import FetchBatch
-from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.reading.group_store import ALL_TIERS
+from broker_node.mailbox.state.delivery import Delivery
+from broker_node.mailbox.state.fetch_request import ALL_TIERS
+from broker_node.mailbox.state.group import Group
 from mq9.common.config.limits import UNACKED_PER_GROUP_MAX
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.priority import NORMAL

@@ -19,7 +19,7 @@ from broker_node.base.counters import Counters
 from broker_node.base.loop_hooks import Cancellable, LoopHooks
 from broker_node.mailbox.eviction_log import Evicted, EvictionLog
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.output import Hold, Output, Part
+from broker_node.mailbox.shared.output import Hold, Output, Part
 from mq9.common.base.shares import Shares
 from mq9.common.config.limits import OUTPUT_KEEP_S, OUTPUT_MEMORY_BYTES
 

@@ -28,7 +28,7 @@ from weakref import WeakValueDictionary
 
 from sortedcontainers import SortedSet
 
-from broker_node.mailbox.reading.delivery import READY, Delivery
+from broker_node.mailbox.state.delivery import READY, Delivery
 from broker_node.storage.layout import TIERS
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import FAIR_KEYS_MAX

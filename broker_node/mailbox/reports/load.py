@@ -11,10 +11,10 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.delivery import NO_CONNECTION
-from broker_node.mailbox.reading.fetch_batch import responding_polls
-from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.routing.survey import Load
+from broker_node.mailbox.shared.survey import Load
+from broker_node.mailbox.state.delivery import NO_CONNECTION
+from broker_node.mailbox.state.fetch_request import responding_polls
+from broker_node.mailbox.state.group import Group
 from broker_node.mailbox.tasks.labels import held_for_ms, identity_of
 from broker_node.mailbox.writing.transfers import ReplyDone
 from broker_node.mailbox.writing.writer import MessageWriter

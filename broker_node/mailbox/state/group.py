@@ -94,7 +94,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 import msgspec
 from sortedcontainers import SortedList
 
-from broker_node.mailbox.reading.delivery import (
+from broker_node.mailbox.state.delivery import (
     ACKED,
     CLAIMED,
     DELAYED,
@@ -105,15 +105,15 @@ from broker_node.mailbox.reading.delivery import (
     StoredDelivery,
     ranges_of,
 )
-from broker_node.mailbox.reading.filters import Filters
-from broker_node.mailbox.reading.reserved import Decline, ReservedDeliveries, WorkerRequirements
+from broker_node.mailbox.state.filters import Filters
+from broker_node.mailbox.state.pace import Pace
+from broker_node.mailbox.state.reserved import Decline, ReservedDeliveries, WorkerRequirements
 from mq9.common.config.bounds import internal_bound
 from mq9.errors import error
 from mq9.protocol.message import Fetched
 
 if TYPE_CHECKING:
-    from broker_node.mailbox.reading.pace import Pace
-    from broker_node.mailbox.reading.parking import ParkedMembers
+    from broker_node.mailbox.state.parking import ParkedMembers
 
 _msg_id: Final = attrgetter("msg_id")
 _floor: Final = attrgetter("floor")

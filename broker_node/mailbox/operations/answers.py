@@ -15,10 +15,10 @@ from broker_node.base.callbacks import Done
 from broker_node.mailbox.audit_log import AuditEvent, name_of
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.approvals import claim_in
+from broker_node.mailbox.operations.sends import AtomicSends
+from broker_node.mailbox.state.approvals import claim_in
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
-from broker_node.mailbox.writing.sends import AtomicSends
 from broker_node.mailbox.writing.transfers import ReplyDone, Transfers
 from broker_node.storage.layout import slot_of
 from mq9.access.principal import Actor, Author

@@ -24,6 +24,7 @@ from typing import Final
 
 from broker_node.base.scans import Scan
 from broker_node.mailbox.archive.archiver import Archiver
+from broker_node.mailbox.files import ROWS_PER_LINK
 from broker_node.mailbox.former_settings import check_settings
 from broker_node.mailbox.model import Mailbox, StorageBackend
 from broker_node.mailbox.routing.pins import Pins
@@ -35,7 +36,6 @@ from broker_node.mailbox.tasks.pressure import EvictionPolicy
 from broker_node.mailbox.tasks.step_log import delete_dropped
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.writing.expired_rows import ExpiredRows
-from broker_node.mailbox.writing.files import ROWS_PER_LINK
 from broker_node.mailbox.writing.opened_tasks import expire_block
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.interface import Row, Table

@@ -39,9 +39,9 @@ from broker_node.mailbox.model import (
     Transfer,
 )
 from broker_node.mailbox.reading.ack_processor import AckProcessor
-from broker_node.mailbox.reading.delivery import DELAYED, Delivery
-from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
+from broker_node.mailbox.state.delivery import DELAYED, Delivery
+from broker_node.mailbox.state.group import Group
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.writing.admission import DEAD_LETTER, Offer, admit
 from broker_node.mailbox.writing.deleter import MessageDeleter

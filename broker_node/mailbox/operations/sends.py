@@ -33,15 +33,15 @@ from broker_node.mailbox.context.context import Contexts
 from broker_node.mailbox.context.screening import screen_context
 from broker_node.mailbox.context.session_turns import SessionTurns, Turn, TurnKey
 from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
-from broker_node.mailbox.tasks.approvals import CLAIM_HEADER, AnswerRecord
+from broker_node.mailbox.state.approvals import CLAIM_HEADER, AnswerRecord
+from broker_node.mailbox.state.task_options import inherit
+from broker_node.mailbox.state.task_record import Task
 from broker_node.mailbox.tasks.copies import OF_TASK_LINE
 from broker_node.mailbox.tasks.labels import holder_of, identity_of
 from broker_node.mailbox.tasks.notes import Signal
 from broker_node.mailbox.tasks.overdraft import check_task_capacity
 from broker_node.mailbox.tasks.reviews import held_task_of
-from broker_node.mailbox.tasks.task_options import inherit
 from broker_node.mailbox.tasks.task_rights import is_by_grant
-from broker_node.mailbox.tasks.task_store import Task
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.writing.admission import (
     BROKER,

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from broker_node.mailbox.reading.delivery import Delivery, WorkerVersion
+from broker_node.mailbox.state.delivery import Delivery, WorkerVersion
 
 
 @dataclass(slots=True)

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker_node.mailbox.tasks.joined_parts import NO_LABEL, JoinedParts, Label, StoredParts
+from broker_node.mailbox.shared.joined_parts import NO_LABEL, JoinedParts, Label, StoredParts
 from mq9.common.config.limits import OUTPUT_PARTS_BYTES_MAX, OUTPUT_PARTS_MAX, OUTPUT_TEXT_BYTES_MAX
 from mq9.protocol.labels import REASONING
 

@@ -36,7 +36,7 @@ from msgspec.structs import replace
 
 from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.model import Mailbox, StorageBackend
-from broker_node.mailbox.writing.unused import count_unused
+from broker_node.mailbox.unused import count_unused
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import SEQUENCE_BITS, ExpiryKind, pack_u64
 from broker_node.storage.object_rows import (

@@ -28,10 +28,9 @@ from typing import Final, NamedTuple, Protocol
 
 from broker_node.base.line import Kind, Line
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.delivery import Delivery, Lease
-from broker_node.mailbox.reading.fetch_batch import LongPoll
-from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.reading.group_store import ALL_TIERS
+from broker_node.mailbox.state.delivery import Delivery, Lease
+from broker_node.mailbox.state.fetch_request import ALL_TIERS, LongPoll
+from broker_node.mailbox.state.group import Group
 from broker_node.storage.layout import TIERS
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import SCAN_ROWS

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from broker_node.mailbox.tasks.approvals import (
+from broker_node.mailbox.state.approvals import (
     is_approver,
     is_approver_name,
 )

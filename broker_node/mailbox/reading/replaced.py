@@ -14,9 +14,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.delivery import LEASED, Delivery, StoredDelivery
-from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
+from broker_node.mailbox.state.delivery import LEASED, Delivery, StoredDelivery
+from broker_node.mailbox.state.group import Group
 from mq9.common.config.features import REPLACED_FILES
 
 
