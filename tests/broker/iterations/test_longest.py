@@ -39,6 +39,7 @@ JOBS: Final = {
     "features/schedules/": "schedules",
     "mailbox/archive/archiver.py": "archive",
     "mailbox/context/": "context",
+    "mailbox/shared/histories.py": "context",
     "mailbox/reading/ack_processor.py": "ACKs without a reply",
     "mailbox/reading/delivery_pause.py": "end of a pause",
     "mailbox/reading/fair_taker.py": "rate limit",
