@@ -210,9 +210,9 @@ class Recorder:
             for job in (strike(), *map(self._race, workloads), *others):
                 jobs.create_task(job)
 
-    async def read_all(self) -> None:
+    async def read_all(self, after_s: float = CONVERGENCE_S) -> None:
         """Read every object once more: no later fault may have undone a confirmed change."""
-        await self.target.pause(CONVERGENCE_S)
+        await self.target.pause(after_s)
         for key, script in self._scripts.items():
             await asyncio.gather(*(self._read_last(key, call) for call in _reads(script(0))))
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from contextlib import suppress
 from itertools import count
 from typing import Any, Final, cast
 
@@ -33,7 +35,9 @@ class Connection(asyncio.Protocol):
 
     def __init__(self, token: str, inbox: bytes) -> None:
         self.transport: asyncio.Transport
-        self._token, self._inbox = token, inbox
+        self.inbox = inbox
+        self._token = token
+        self._handlers: dict[bytes, Callable[[replies.Delivery], object]] = {}  # by subscription
         self._parser = replies.ReplyParser()
         self._numbers = count(1)
         self._waiting: dict[bytes, asyncio.Future[bytes | None]] = {}
@@ -41,15 +45,27 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
         options = {"verbose": False, "headers": True, "auth_token": self._token}
-        subscription = replies.subscribe(self._inbox + b".*", b"", b"1")
-        self.transport.write(replies.connect(options) + subscription)
+        self.transport.write(replies.connect(options))
+        self.subscribe(self.inbox + b".*", self._on_reply)
+
+    def subscribe(self, subject: bytes, handler: Callable[[replies.Delivery], object]) -> None:
+        sid = b"%d" % next(self._numbers)
+        self._handlers[sid] = handler
+        self.transport.write(replies.subscribe(subject, b"", sid))
+
+    def publish(self, subject: bytes, payload: bytes, reply: bytes = b"") -> None:
+        self.transport.write(replies.publish(subject, reply, b"", payload))
 
     def data_received(self, data: bytes) -> None:
         for frame in self._parser.feed(data):
             if isinstance(frame, Ping):
                 self.transport.write(b"PONG\r\n")
-            elif isinstance(frame, replies.Delivery) and frame.subject in self._waiting:
-                _resolve(self._waiting.pop(frame.subject), frame.payload)
+            elif isinstance(frame, replies.Delivery):
+                self._handlers[frame.sid](frame)
+
+    def _on_reply(self, reply: replies.Delivery) -> None:
+        assert reply.subject in self._waiting, f"a second reply: {reply}"
+        _resolve(self._waiting.pop(reply.subject), reply.payload)
 
     def connection_lost(self, exc: Exception | None) -> None:
         for reply in self._waiting.values():
@@ -57,7 +73,7 @@ class Connection(asyncio.Protocol):
 
     async def request(self, call: Call, timeout_s: float) -> bytes | None:
         """Return the reply; None after the timeout, or if the connection ends."""
-        loop, inbox = asyncio.get_running_loop(), b"%b.%d" % (self._inbox, next(self._numbers))
+        loop, inbox = asyncio.get_running_loop(), b"%b.%d" % (self.inbox, next(self._numbers))
         reply = self._waiting[inbox] = loop.create_future()
         header = replies.header_block(call.headers) if call.headers else b""
         subject = call.full_subject.encode()
@@ -79,6 +95,7 @@ class Clients:
         self.names: list[str] = []  # the brokers that workloads use
         self._connections: dict[tuple[str, str], Connection] = {}
         self._numbers = count(1)
+        self._has_sent = asyncio.Event()
 
     def now_s(self) -> float:
         """Each call gets a later time, so that the events of one turn keep their order."""
@@ -93,7 +110,15 @@ class Clients:
         if connection is None or connection.transport.is_closing():
             connection = await self.connect(broker, call.token)
             self._connections[broker, call.token] = connection
+        self._has_sent.set()
         return await connection.request(call, timeout_s)
+
+    async def next_request(self) -> None:
+        """Wait until a request is sent, but at most for a second."""
+        self._has_sent.clear()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(1):
+                await self._has_sent.wait()
 
     async def connect(self, broker: str, token: str) -> Connection:
         """Open a further connection. Raises ConnectionError."""

@@ -36,6 +36,8 @@ from tests.cluster.whole.world import WORLD
 
 log = logging.getLogger("simulation")
 
+Cuts = set[tuple[str, str]]  # the names of sender and receiver
+
 SLOTS: Final = 6
 _TOKEN: Final = "the-token-of-the-cluster"
 _POLL_S: Final = 0.05
@@ -79,6 +81,9 @@ class Cluster:
     def names(self) -> list[str]:
         """The names of all hosts."""
         return [*self.brokers, *self.meta_nodes]
+
+    def running(self, names: Iterable[str]) -> list[Host]:
+        return [self[name] for name in names if self[name].is_wanted]
 
     # --- Hosts ------------------------------------------------------------------------------------
 
@@ -159,13 +164,16 @@ class Cluster:
         for other in self.names:
             NETWORK.delays_s[name, other] = NETWORK.delays_s[other, name] = seconds
 
-    def cut(self, senders: Iterable[str], receivers: Iterable[str], *, both: bool = True) -> None:
+    def cut(self, senders: Iterable[str], receivers: Iterable[str], *, both: bool = True) -> Cuts:
         """Drop the packets between these hosts, until `heal`. Clients still reach all brokers."""
         pairs = {(one, other) for one in senders for other in receivers}
-        NETWORK.cuts |= pairs | {(other, one) for one, other in pairs if both}
+        cuts = pairs | {(other, one) for one, other in pairs if both}
+        NETWORK.cuts |= cuts
+        return cuts
 
-    def heal(self) -> None:
-        NETWORK.cuts.clear()
+    def heal(self, cuts: Cuts | None = None) -> None:
+        """End these cuts, or all."""
+        NETWORK.cuts = set() if cuts is None else NETWORK.cuts - cuts
 
     # --- The state of the cluster -----------------------------------------------------------------
 
@@ -194,14 +202,20 @@ class Cluster:
         return slots[slot_of(mailbox.encode(), len(slots))]
 
     def is_whole(self) -> bool:
-        """Whether all running brokers are ready, and each slot is served with all replicas in sync."""
-        running = [host for host in self.brokers.values() if host.process.is_alive]
+        """Whether all running servers are ready, and each slot is served with all replicas in sync."""
+        leader = self.meta_leader()
+        for host in self.running(self.meta_nodes):
+            raft = host.server.engine.raft if host.is_ready else None
+            if raft is None or raft.role == "joining" or not leader or raft.leader != leader:
+                return False
+        running = [host for host in self.brokers.values() if host.is_wanted]
         if not all(host.is_ready and not self.readiness(host.name) for host in running):
             return False
         served = {slot for host in running for slot in host.node.router.partitions_here.slots}
         slots = self.slots()
         return bool(slots) and all(
-            slot.slot in served and set(slot.isr) == set(slot.replicas) for slot in slots
+            slot.slot in served and set(slot.isr) == {*slot.replicas, *slot.adding}
+            for slot in slots
         )
 
     def health(self, name: str) -> str:

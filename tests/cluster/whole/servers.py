@@ -44,11 +44,11 @@ class Host:
         self.process.kill()
         self.is_ready = False  # whether the server has printed its ready line
         self.server: Any = None
-        self._is_wanted = False
+        self.is_wanted = False  # whether the supervisor keeps it running
 
     def start(self) -> None:
         """Start the server, unless it runs."""
-        self.machine.is_on = self._is_wanted = True
+        self.machine.is_on = self.is_wanted = True
         if not self.process.is_alive:
             self.directory.mkdir(exist_ok=True)
             self.process, self.server = Process(self.machine), None
@@ -56,7 +56,7 @@ class Host:
 
     def stop(self) -> None:
         """Send SIGTERM."""
-        self._is_wanted = False
+        self.is_wanted = False
         if self.server is not None and self.process.is_alive:
             self._loop.call_soon(self.server.stop)
         else:
@@ -64,7 +64,7 @@ class Host:
 
     def kill(self) -> None:
         """Send SIGKILL. The other ends of its connections notice that at once."""
-        self._is_wanted = self.is_ready = False
+        self.is_wanted = self.is_ready = False
         self.process.kill()
 
     def cut_power(self) -> None:
@@ -87,7 +87,7 @@ class Host:
             WORLD.after(_RESTART_S, self._restart)
 
     def _restart(self) -> None:
-        if self._is_wanted:
+        if self.is_wanted:
             self.start()
 
     async def _serve(self) -> None:
@@ -97,6 +97,11 @@ class Host:
 
     def _on_ready(self) -> None:
         self.is_ready = True
+
+    def _new_clock(self) -> SystemClock:
+        """Return a clock that shows the time of this machine also when the test reads it."""
+        machine = self.machine
+        return SystemClock(machine.calendar_s, machine.monotonic_s, machine.monotonic_s)
 
     def _new_server(self) -> Any:
         raise NotImplementedError
@@ -108,7 +113,7 @@ class MetaHost(Host):
     settings: MetaSettings
 
     def _new_server(self) -> meta_server.Server:
-        return meta_server.Server(self.settings, SystemClock())
+        return meta_server.Server(self.settings, self._new_clock())
 
 
 class _Store:
@@ -133,8 +138,8 @@ class _Store:
 class _BrokerServer(Server):
     """A server that gets its store, instead of opening one in its directory."""
 
-    def __init__(self, settings: Settings, store: Any) -> None:
-        super().__init__(settings, SystemClock())
+    def __init__(self, settings: Settings, clock: SystemClock, store: Any) -> None:
+        super().__init__(settings, clock)
         self._store = store
 
     async def _new_broker(self, hooks: LoopHooks) -> Broker:
@@ -169,4 +174,4 @@ class BrokerHost(Host):
         self._rows = MemoryStore()
 
     def _new_server(self) -> Server:
-        return _BrokerServer(self.settings, _Store(self._rows, self.disk))
+        return _BrokerServer(self.settings, self._new_clock(), _Store(self._rows, self.disk))

@@ -17,7 +17,6 @@ import sys
 import threading
 import time
 from collections.abc import AsyncGenerator
-from concurrent.futures import thread as _thread_pool  # noqa: F401  # It must keep the real queue.
 from typing import Any, Final
 
 import anyio
@@ -29,7 +28,7 @@ from tests.cluster.whole.disks import LmdbEnvironment
 from tests.cluster.whole.loop import Loop
 from tests.cluster.whole.network import Address
 from tests.cluster.whole.sockets import LISTENERS, Listener
-from tests.cluster.whole.world import EPOCH_S, WORLD
+from tests.cluster.whole.world import WORLD
 
 _CPU_CLOCK: Final = -1  # Computing takes no time, so this clock stands still.
 _BLOCK_BYTES: Final = 4096
@@ -71,7 +70,7 @@ def _replace_clocks() -> None:
         return WORLD.now_s + WORLD.machine.uptime_s
 
     def calendar_s() -> float:
-        return EPOCH_S + WORLD.now_s + WORLD.machine.clock_error_s
+        return WORLD.machine.calendar_s()
 
     def sleep(seconds: float) -> None:
         WORLD.thread.wait(seconds)

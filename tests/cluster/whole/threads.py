@@ -6,6 +6,7 @@ stay real: threads are not preempted, so such a lock is always free unless its h
 
 from __future__ import annotations
 
+import queue
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
@@ -84,8 +85,13 @@ class SimpleQueue(Generic[T]):
         if self._readers:
             self._readers.popleft().wake()
 
-    def get(self) -> T:
+    def get_nowait(self) -> T:
+        return self.get(block=False)
+
+    def get(self, block: bool = True) -> T:
         while not self._items:
+            if not block:
+                raise queue.Empty
             self._readers.append(WORLD.thread)
             WORLD.thread.wait()
         return self._items.popleft()

@@ -35,6 +35,12 @@ class Machine:
         self.clock_error_s = 0.0
         self.is_on = True
 
+    def monotonic_s(self) -> float:
+        return WORLD.now_s + self.uptime_s
+
+    def calendar_s(self) -> float:
+        return EPOCH_S + WORLD.now_s + self.clock_error_s
+
 
 class Process:
     """The threads and the resources of one run of a program."""
