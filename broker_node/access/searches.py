@@ -1,12 +1,30 @@
-"""Keeps the long searches of the content policy off the event loop, and their senders in order.
+"""Runs the searches of the content policy without blocking the event loop or reordering requests.
 
-    reading = searches.begin(ticket, lane)
-    findings = check.find(header, payload, reading)
-    reading.require()  # Only now are the findings valid.
+The content policy looks for things such as card numbers in what clients send. A *search* is one
+pure function of some content (mq9/policy/readers.py). A *check* is all that the policy computes for
+a request, and can need many searches. Searching one megabyte takes 100 ms or more, and the event
+loop would serve nobody meanwhile.
 
-A `Reading` runs short searches at once, and collects the others. `require` then raises NotLoaded.
-When the `SearchTicket` has the results, the broker processes the request again. Later requests of
-the same *lane* wait meanwhile. See docs/design/access.md#long-searches.
+**Long searches run in a child process, and their request starts again.** Every check goes through
+
+    findings = searches.run_check(ticket, lane, lambda read: line.find(header, payload, read))
+
+Short searches run at once. For a long one, the check gets a placeholder, the result for empty
+content, so that it continues and names its other long searches too. `run_check` then discards what
+the check returns, and raises NotLoaded. The child process runs the missing searches, their results
+go into the request's `SearchTicket`, and the broker processes the request again from the start.
+
+This is safe because a placeholder never leaves `run_check`, and a handler checks before it changes
+anything. Results are stored by function and content. So if the policy changes during the wait, the
+next run asks for other searches, and uses no stale result.
+
+**A request does not overtake an earlier one in its lane.** A *lane* is the queue of one user for
+one mailbox. Without it, a short message would be stored before the long one that was sent first. A
+ticket gets a sequence number at its first use, and keeps it through all its waits. Only the lowest
+number of a lane continues. Other users do not wait. commands/search_order.py applies this rule to
+requests that need no search themselves.
+
+docs/design/access.md#long-searches has the limits, and the alternatives that were rejected.
 """
 
 from __future__ import annotations
@@ -35,34 +53,39 @@ from mq9.policy.readers import Budget, OverBudget
 
 T = TypeVar("T")
 
-# What one reading may do on the event loop: 32 KiB of plain text, or up to 3 ms of other work.
+# The budget of one check on the event loop: 32 KiB of plain text, or up to 3 ms of other work.
 WORK_ON_LOOP: Final = 64 * 1024
-_SLICE_S: Final = 0.005  # of all short searches, and of all resumed requests, in one turn
+# In one iteration of the loop, all short searches together get this time. So do resumed requests.
+_SLICE_S: Final = 0.005
 # A search below either of these costs no more than its request, which the intake already limits.
-# Counting it would end the bursts of small messages.
-_NOTICED_WORK: Final = 2048
-_NOTICED_S: Final = 0.0001
+# It does not count towards the slice, or a burst of small messages would be cut short.
+_TRIVIAL_WORK: Final = 2048
+_TRIVIAL_S: Final = 0.0001
 _RESUMED_PER_SLICE: Final = internal_bound("access.searches.resumed", 64)
-# Small searches go to the process together. Then another request has its turn.
+# The child gets the searches of a request in steps of about this size. Users alternate after each.
 _STEP_BYTES: Final = internal_bound("access.searches.step_bytes", 128 * 1024)
-# Beyond this, a request drops the files that it has read, and reads them again later.
+# The content that waits for the child. Beyond this, a request drops its files and rereads them.
 _CONTENT_BYTES_MAX: Final = internal_bound("access.searches.content_bytes", 128 * 1024 * 1024)
-# Content that differs in each run of its request would otherwise wait for ever.
+# If the content differs in each run of a request, its results never fit. After so many waits, the
+# request searches on the event loop instead of waiting for ever.
 _ROUNDS_MAX: Final = 8
-_SAMPLE_BYTES: Final = 1024
+_SAMPLE_BYTES: Final = 1024  # of a content, for its hash
 _REQUEST_BYTES: Final = 1024  # the memory of a waiting request, besides its content
-# The intake slows all busy clients, so it gets only a part of the size of the waiting requests.
+# Waiting requests cause backpressure (base/intake.py). That slows all busy clients, not only their
+# senders, so only a fraction of their size counts.
 _LOAD_DIVISOR: Final = 8
 
 
 class Lane(NamedTuple):
-    """The requests that must not overtake each other."""
+    """Names a queue of requests that must not overtake each other."""
 
     user: str
-    address: bytes
+    address: bytes  # of the mailbox
 
 
 class _Search(NamedTuple):
+    """One call of a search function. It is also the key under which a ticket keeps the result."""
+
     function: Callable[[bytes], Any]
     content: bytes
 
@@ -74,36 +97,39 @@ class _Search(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class SearchTicket:
-    """The results and the place of one request, which it keeps while it is processed again."""
+    """What a request keeps between its runs: its position in a lane, and the results so far."""
 
-    lane: Lane | None = None  # It is set with `number`, at the first use.
-    number: int = 0
+    lane: Lane | None = None  # `is_behind` sets it and `number`, at the first use of the ticket.
+    number: int = 0  # In a lane, the lowest number continues first.
     size_bytes: int = 0  # of the request
-    ties: tuple[Hashable, ...] = ()  # A later request with one of these waits in the same lane.
+    # The request's own lane and its connection. Later requests that share either must follow it.
+    order_keys: tuple[Hashable, ...] = ()
     results: dict[_Search, Any] = field(default_factory=dict)
-    rounds: int = 0  # how often it has waited for searches
+    rounds: int = 0  # how often it has waited for the child
+    # It has run a check or has waited. From then on, a used-up slice does not delay it again.
     has_begun: bool = False
-    verdicts: dict[Question, Verdict] | None = None  # None until it has waited for the model.
+    # The answers of the policy's model (writing/screening.py); None until it has waited for them.
+    verdicts: dict[Question, Verdict] | None = None
 
 
 @dataclass(slots=True, eq=False)
 class _Job:
-    """One wait of a request. Without searches, it waits only for its turn."""
+    """One wait of a request: for the child, if it has `searches`, and then for its lane."""
 
     ticket: SearchTicket
     lane: Lane
-    searches: list[_Search]
+    searches: list[_Search]  # those that the child has not got yet
     resume: Done
-    content_bytes: int = 0
-    is_ready: bool = False
-    is_released: bool = False
+    content_bytes: int = 0  # what it counts towards _CONTENT_BYTES_MAX
+    is_ready: bool = False  # It waits only for earlier requests of its lane.
+    is_released: bool = False  # `release` has resumed it, so nobody needs its other searches.
     failure: Mq9Error | None = None
 
     def __lt__(self, other: _Job) -> bool:
         return self.ticket.number < other.ticket.number
 
-    def next_searches(self) -> list[_Search]:
-        """Remove the searches for one step."""
+    def take_step(self) -> list[_Search]:
+        """Remove and return the searches that the child runs next."""
         step, size_bytes = [], 0
         while self.searches and size_bytes < _STEP_BYTES:
             step.append(self.searches.pop())
@@ -111,123 +137,127 @@ class _Job:
         return step
 
 
-class Reading:
-    """A `Reader` for one run of a request. Without a ticket, it never waits."""
+class PolicyScan:
+    """The `Reader` that `Searches.run_check` gives to a check. It is valid only during that call.
+
+    A check that acts on a result, for example by raising a rejection, must first test
+    `is_complete`. A check that only returns its findings need not.
+    """
 
     def __init__(
         self, searches: Searches, ticket: SearchTicket | None, *, may_search: bool
     ) -> None:
-        self.is_complete = True  # Otherwise, some results were those for empty content.
+        self.is_complete = True  # False once it has returned a placeholder
+        self.is_closed = False
+        self.missing: dict[_Search, None] = {}  # the long searches, as an ordered set
         self._searches = searches
         self._ticket = ticket
         self._may_search = may_search
         self._budget = Budget(WORK_ON_LOOP)
-        self._missing: dict[_Search, None] = {}
 
     def __call__(self, function: Callable[[bytes], T], content: bytes, /) -> T:
+        """Return `function(content)`, or a placeholder if the request must wait for it."""
+        if self.is_closed:
+            # A lazy check, such as a generator, would get placeholders that nobody notices.
+            raise RuntimeError("a check must not search after `run_check` has returned")
         ticket = self._ticket
         if ticket is None:
             return self._searches.read_now(function, content)
-        search = _Search(function, content)
         if not self._may_search:
-            self.is_complete = False
-            return function(b"")
+            return self._placeholder(function)
+        search = _Search(function, content)
         with suppress(KeyError):
             return cast("T", ticket.results[search])
+        must_not_wait = self._searches.is_immediate or ticket.rounds >= _ROUNDS_MAX
         try:
-            if self._searches.is_immediate or ticket.rounds >= _ROUNDS_MAX:
+            if must_not_wait:
                 result = self._searches.read_now(function, content)
             else:
                 result = self._searches.read_within(self._budget, function, content)
         except OverBudget:
-            self._missing[search] = None
-            self.is_complete = False
-            return function(b"")
+            self.missing[search] = None
+            return self._placeholder(function)
         ticket.results[search] = result
         return result
 
-    def require(self) -> None:
-        """Raise NotLoaded unless all results were real."""
-        if not self.is_complete:
-            assert self._ticket is not None
-            raise NotLoaded(partial(self._searches.wait, self._ticket, list(self._missing)))
+    def _placeholder(self, function: Callable[[bytes], T]) -> T:
+        self.is_complete = False
+        return function(b"")
 
 
 @holds(for_partitions="lanes load_bytes _contents _latest")
 class Searches:
-    """The searches of one broker, and the requests that wait for them."""
+    """The searches of one broker, and the requests that wait for them.
+
+    A waiting request takes this path, in which only `_run_step` leaves the event loop:
+
+        run_check -> NotLoaded -> wait -> _run_step -> _on_step -> _on_ready -> _resume_some
+    """
 
     def __init__(self, clock: Clock, hooks: LoopHooks) -> None:
-        # A server sets it. Without it, each step is a turn of the loop, which a test can control.
+        # A server sets it. Without it, the steps run on the event loop, which a test can control.
         self.process: SearchProcess | None = None
-        self.lanes: dict[Lane, list[_Job]] = {}  # Each is a heap, with the oldest request first.
-        self.load_bytes = 0  # what the waiting requests count for the intake
+        # Only lanes with waiting requests. Each is a heap, with the oldest request first.
+        self.lanes: dict[Lane, list[_Job]] = {}
+        self.load_bytes = 0  # what the waiting requests count for backpressure
         self.is_immediate = False  # True inside `immediately`.
         self.is_releasing = False  # True inside `release`.
         self._now_s = clock.monotonic_s
         self._hooks = hooks
         self._numbers = count(1)
-        self._worker: Worker[_Job] = Worker("mq9-search", self._step, self._give_up, group_max=1)
-        self._latest: dict[Hashable, SearchTicket] = {}  # for each tie, the last one that waits
+        # The thread that talks to the child, and blocks while the child searches.
+        self._worker = Worker[_Job]("mq9-search", self._run_step, self._give_up, group_max=1)
+        self._latest: dict[Hashable, SearchTicket] = {}  # by order key: the newest one that waits
         self._contents = Shares(_CONTENT_BYTES_MAX)
-        self._postponed: RoundRobinQueue[_Job] = (
-            RoundRobinQueue()
-        )  # They have dropped their contents.
-        self._ready: deque[Lane] = deque()
-        self._is_resuming = False
-        self._prepared: dict[_Search, Any] = {}  # the results of the request that is continuing
-        self._used_s = 0.0  # by short searches in this turn
+        # Jobs that have dropped their content for lack of memory. They start again when it is free.
+        self._postponed: RoundRobinQueue[_Job] = RoundRobinQueue()
+        self._ready: deque[Lane] = deque()  # lanes whose oldest job may be ready
+        self._is_resuming = False  # A call of `_resume_some` is scheduled or running.
+        self._prepared: dict[_Search, Any] = {}  # the results of the request that is running again
+        self._used_s = 0.0  # by short searches in this iteration of the event loop
         self._is_closed = False
 
-    # --- Reading ----------------------------------------------------------------------------------
+    # --- Checks -----------------------------------------------------------------------------------
 
-    def is_behind(self, ticket: SearchTicket, lane: Lane) -> bool:
-        """Whether an earlier request waits. A new ticket gets the last place in this lane."""
-        if ticket.lane is None:
-            ticket.lane, ticket.number = lane, next(self._numbers)
-        jobs = self.lanes.get(ticket.lane)
-        return jobs is not None and jobs[0].ticket.number < ticket.number and not self.is_immediate
+    def run_check(
+        self, ticket: SearchTicket | None, lane: Lane, check: Callable[[PolicyScan], T]
+    ) -> T:
+        """Return the result of a check if all its searches have run. Otherwise raise NotLoaded.
 
-    def tie(self, ticket: SearchTicket, lane: Lane, connection: Hashable) -> Lane:
-        """Return the lane in which a new ticket follows both its own lane and its connection.
-
-        A lane can then have requests for several mailboxes, which `release` could not separate.
+        After the wait, call this again with the same ticket. A caller that cannot wait passes no
+        ticket, and blocks the event loop for as long as the searches take.
         """
-        ticket.ties = lane, connection
-        ahead = [self._latest[tie].lane for tie in ticket.ties if tie in self._latest]
-        waiting = {each for each in (lane, *ahead) if each is not None and each in self.lanes}
-        if not waiting:
-            return lane
-        longest = max(waiting, key=lambda each: (len(self.lanes[each]), each))
-        for other in waiting - {longest}:
-            for job in self.lanes.pop(other):
-                job.lane = job.ticket.lane = longest
-                heappush(self.lanes[longest], job)
-            if self._is_resuming:  # The oldest of these jobs may be ready.
-                self._ready.append(longest)
-        return longest
+        may_search = ticket is None or self._begin(ticket, lane)
+        scan = PolicyScan(self, ticket, may_search=may_search)
+        try:
+            result = check(scan)
+        finally:
+            scan.is_closed = True
+        if scan.is_complete:
+            return result
+        assert ticket is not None
+        raise NotLoaded(partial(self.wait, ticket, list(scan.missing)))
 
-    def begin(self, ticket: SearchTicket | None, lane: Lane) -> Reading:
-        """Return the reader for one run of a request. None is for a caller that cannot wait."""
-        if ticket is None:
-            return Reading(self, None, may_search=True)
+    def _begin(self, ticket: SearchTicket, lane: Lane) -> bool:
+        """Note that a request begins a check, and return whether it may search now."""
         has_time = ticket.has_begun or self.is_immediate or self.has_time
         ticket.has_begun = True
-        return Reading(self, ticket, may_search=not self.is_behind(ticket, lane) and has_time)
+        return not self.is_behind(ticket, lane) and has_time
 
     @property
     def has_time(self) -> bool:
-        """Whether this turn of the event loop can take a further short search."""
+        """Whether short searches have not used up their slice in this iteration of the loop."""
         return self._used_s < _SLICE_S
 
     def read_within(self, budget: Budget, function: Callable[[bytes], T], content: bytes) -> T:
-        """Run a short search on the event loop, or raise OverBudget."""
-        began_s, left = self._now_s(), budget.left
+        """Run a search on the event loop, or raise OverBudget as soon as it proves to be long."""
+        began_s, work_left = self._now_s(), budget.left
         try:
             return budget.read(function, content)
         finally:
             seconds = self._now_s() - began_s
-            if seconds > _NOTICED_S and left - budget.left > _NOTICED_WORK:
+            is_trivial = seconds <= _TRIVIAL_S or work_left - budget.left <= _TRIVIAL_WORK
+            if not is_trivial:
                 if not self._used_s:
                     self._hooks.call_soon(self._on_next_iteration)
                 self._used_s += seconds
@@ -236,20 +266,30 @@ class Searches:
         self._used_s = 0.0
 
     def read_now(self, function: Callable[[bytes], T], content: bytes) -> T:
-        """Return a result for a caller that cannot wait. Its request may have prepared it."""
+        """Run a search of any length for a caller that cannot wait, such as a commit.
+
+        The running request may have done this search in advance. Then its result is reused.
+        """
         with suppress(KeyError):
             return cast("T", self._prepared[_Search(function, content)])
         return function(content)
 
     def read_in_thread(self, function: Callable[[bytes], T], content: bytes) -> T:
-        """Return a result in another thread, which must not hold the GIL for long either."""
+        """Run a search for a caller on another thread, and block until it has ended.
+
+        A long one goes to the child too, because it would hold the GIL, and so stall the loop.
+        """
         if self.process is None or len(content) <= WORK_ON_LOOP:
             return function(content)
         return cast("T", self.process.run([(function, content)])[0])
 
     @contextmanager
     def immediately(self, prepared: SearchTicket) -> Iterator[None]:
-        """Let no request in the block wait for a search, because this ticket has the results."""
+        """Let no request in the block wait, and give it the results of the `prepared` ticket.
+
+        This is for requests that must share one commit, such as the records of a Kafka batch.
+        The caller has run their checks in advance.
+        """
         outer = self._prepared, self.is_immediate
         self._prepared, self.is_immediate = prepared.results, True
         try:
@@ -257,10 +297,51 @@ class Searches:
         finally:
             self._prepared, self.is_immediate = outer
 
+    # --- The order of requests --------------------------------------------------------------------
+
+    def is_behind(self, ticket: SearchTicket, lane: Lane) -> bool:
+        """Return whether an earlier request waits in the ticket's lane.
+
+        A new ticket joins `lane`, and gets the next sequence number. An old one stays where it is.
+        """
+        if ticket.lane is None:
+            ticket.lane, ticket.number = lane, next(self._numbers)
+        jobs = self.lanes.get(ticket.lane)
+        return jobs is not None and jobs[0].ticket.number < ticket.number and not self.is_immediate
+
+    def merge_lanes(self, ticket: SearchTicket, lane: Lane, connection: Hashable) -> Lane:
+        """Return the lane for a new request that must also keep the order of its connection.
+
+        It must follow the earlier requests for its mailbox, and those of its connection for other
+        mailboxes. A request waits in only one lane, so if these are in several, they are merged.
+
+        Only a single server may call this. A merged lane has requests for several mailboxes, which
+        `release` could not separate when one of them moves to another broker.
+        """
+        ticket.order_keys = lane, connection
+        ahead = [self._latest[key].lane for key in ticket.order_keys if key in self._latest]
+        waiting = {each for each in (lane, *ahead) if each is not None and each in self.lanes}
+        if not waiting:
+            return lane
+        longest = max(waiting, key=lambda each: (len(self.lanes[each]), each))
+        for other in waiting - {longest}:
+            for job in self.lanes.pop(other):
+                job.lane = job.ticket.lane = longest
+                heappush(self.lanes[longest], job)
+            if self._is_resuming:  # The oldest of the moved jobs may be ready.
+                self._ready.append(longest)
+        return longest
+
     # --- Waiting ----------------------------------------------------------------------------------
 
-    def wait(self, ticket: SearchTicket, searches: list[_Search], resume: Done, _: str) -> None:
-        """Call `resume` when the ticket has these results, and is the oldest of its lane."""
+    def wait(
+        self, ticket: SearchTicket, searches: list[_Search], resume: Done, _account: str
+    ) -> None:
+        """Call `resume` when the child has run these searches, and no earlier request waits.
+
+        With the first two arguments bound, this is the `load` of a NotLoaded. If memory is short,
+        `resume` comes without the results, and the request asks for them again.
+        """
         assert ticket.lane is not None
         if self._is_closed:
             resume(_stopping())
@@ -268,13 +349,14 @@ class Searches:
         job, user = _Job(ticket, ticket.lane, searches, resume), ticket.lane.user
         heappush(self.lanes.setdefault(job.lane, []), job)
         self.load_bytes += _load_of(ticket)
-        for tie in ticket.ties:
-            if self._latest.get(tie, ticket).number <= ticket.number:
-                self._latest[tie] = ticket
+        for key in ticket.order_keys:
+            is_newest = self._latest.get(key, ticket).number <= ticket.number
+            if is_newest:
+                self._latest[key] = ticket
         if not searches:
             self._on_ready(job)
         elif not self._contents.has_capacity(user, 0):
-            searches.clear()
+            searches.clear()  # This frees the files that the request has read.
             self._postponed.add(user, job)
         else:
             ticket.rounds += 1
@@ -283,20 +365,22 @@ class Searches:
             self._submit(job)
 
     def waiting_numbers(self) -> set[int]:
-        """Return the numbers of the tickets that wait."""
+        """Return the numbers of the waiting tickets, so that a stopping broker can await these."""
         return {job.ticket.number for jobs in self.lanes.values() for job in jobs}
 
     def _submit(self, job: _Job) -> None:
         if self.process is None:
-            self._hooks.call_soon(partial(self._step, [job]))
+            self._hooks.call_soon(partial(self._run_step, [job]))
         else:
             self._worker.submit(job, job.lane.user)
 
     def _on_step(self, job: _Job, results: dict[_Search, Any]) -> None:
+        """Keep the results of one step, and queue the job again if it needs more."""
         if self._is_closed:
             return
         job.ticket.results.update(results)
-        if job.searches and job.failure is None and not job.is_released:
+        needs_more = job.searches and job.failure is None and not job.is_released
+        if needs_more:
             self._submit(job)
         else:
             self._contents.add(job.lane.user, -job.content_bytes)
@@ -310,7 +394,10 @@ class Searches:
             self._hooks.call_soon(self._resume_some)
 
     def _resume_some(self) -> None:
-        """Continue the requests whose turn has come. Lanes alternate."""
+        """Resume ready requests for one slice, round-robin by lane.
+
+        Thousands of short requests can wait behind a long one, so they may need many iterations.
+        """
         end_s = self._now_s() + _SLICE_S
         try:
             for _ in range(_RESUMED_PER_SLICE):
@@ -318,24 +405,25 @@ class Searches:
                     break
                 lane = self._ready.popleft()
                 if lane in self.lanes and self.lanes[lane][0].is_ready:
-                    self._ready.append(lane)
+                    self._ready.append(lane)  # Its next job may be ready too.
                     self._resume_oldest(lane, None)
         finally:
-            has_capacity = self._contents.used <= self._contents.limit // 2
-            if self._postponed and has_capacity:
+            has_free_memory = self._contents.used <= self._contents.limit // 2
+            if self._postponed and has_free_memory:
                 self._on_ready(self._postponed.take())
             self._is_resuming = bool(self._ready)
             if self._is_resuming:
                 self._hooks.call_soon(self._resume_some)
 
     def _resume_oldest(self, lane: Lane, failure: Mq9Error | None) -> None:
+        """Take the first request out of a lane, and run it again, or give it `failure`."""
         job = heappop(self.lanes[lane])
         if not self.lanes[lane]:
             del self.lanes[lane]
         self.load_bytes -= _load_of(job.ticket)
-        for tie in job.ticket.ties:
-            if self._latest.get(tie) is job.ticket:
-                del self._latest[tie]
+        for key in job.ticket.order_keys:
+            if self._latest.get(key) is job.ticket:
+                del self._latest[key]
         job.ticket.has_begun = True
         self._prepared = job.ticket.results
         try:
@@ -344,7 +432,11 @@ class Searches:
             self._prepared = {}
 
     def release(self, has_left: Callable[[bytes], bool]) -> None:
-        """Let the requests for mailboxes that have left follow them now, ahead of newer ones."""
+        """Resume at once, in order, the requests for mailboxes that this broker no longer leads.
+
+        Newer requests go straight to the new leader, and would overtake those that still wait
+        here. The new leader checks the content itself, so the searches here need not end.
+        """
         lanes = [lane for lane in self.lanes if has_left(lane.address)]
         self.is_releasing = True
         try:
@@ -356,7 +448,7 @@ class Searches:
             self.is_releasing = False
 
     def close(self) -> None:
-        """Reject the waiting requests, and end the thread and the process."""
+        """Reject the waiting requests with UNAVAILABLE, and end the thread and the child."""
         self._is_closed = True
         self._contents, self._postponed = Shares(_CONTENT_BYTES_MAX), RoundRobinQueue()
         while self.lanes:
@@ -366,13 +458,14 @@ class Searches:
         if process is not None:
             process.close()
 
-    # --- In the thread ----------------------------------------------------------------------------
+    # --- On the worker thread ---------------------------------------------------------------------
 
-    def _step(self, jobs: list[_Job]) -> None:
+    def _run_step(self, jobs: list[_Job]) -> None:
+        """Run the next searches of one job in the child, and pass the results to the event loop."""
         [job] = jobs
-        searches = job.next_searches()
+        searches = job.take_step()
         if self.process is None:
-            # As in the child, no budget of a caller applies.
+            # A budget is a context variable. As in the child, that of a caller must not apply.
             values = [Context().run(function, content) for function, content in searches]
         else:
             values = self.process.run([(each.function, each.content) for each in searches])
@@ -381,6 +474,7 @@ class Searches:
         self._hooks.call_soon_threadsafe(partial(self._on_step, job, results))
 
     def _give_up(self, jobs: list[_Job]) -> None:
+        """Fail the requests whose step has raised an exception. None may pass unchecked."""
         for job in jobs:
             job.failure = error("INTERNAL")
             self._hooks.call_soon_threadsafe(partial(self._on_step, job, {}))

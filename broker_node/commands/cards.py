@@ -15,10 +15,10 @@ from broker_node.access.model_queue import InjectionQuestion
 from broker_node.commands.request import Request
 from broker_node.mailbox.writing.screening import (
     ask_model,
-    begin_reading,
     grantees_of,
     record,
     rejection,
+    run_check,
 )
 from broker_node.registry.flatten import STRINGS_MAX, cards_of, parse_object
 from broker_node.registry.requests import RESTRICTED, AgentBody, parse_agent
@@ -87,9 +87,11 @@ def _findings(
 ) -> list[Finding]:
     """Return the findings of the patterns, and of the slow model unless a pattern rejects."""
     text = msgspec.json.encode(fields) if lines else b""
-    reading = begin_reading(request, request.argument)
-    findings = [finding for check in lines for finding in check.find_in_text(text, place, reading)]
-    reading.require()
+    findings = run_check(
+        request,
+        request.argument,
+        lambda read: [each for check in lines for each in check.find_in_text(text, place, read)],
+    )
     if any(each.action is not Action.TAG for each in findings):
         return findings
     for_model = [check for check in lines if INJECTION in check.actions]

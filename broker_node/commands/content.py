@@ -2,7 +2,7 @@
 
 Single messages pass the policy in `admit` (mailbox/writing/admission.py). This module has:
 
-    TaskScreening   for the result, the events, the snapshot, the steps and the output of a task
+    screen_task     for the result, the events, the snapshot, the steps and the output of a task
     screen_reason   for the reason of a failure or a cancellation
     count_clean     for bursts: a message with a finding ends the burst, and goes to `admit`
 
@@ -12,12 +12,12 @@ below is such a line. See docs/design/access.md#content-policy.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final
 
 from broker_node.access.model_queue import TopicQuestion
-from broker_node.access.searches import WORK_ON_LOOP, Searches
+from broker_node.access.searches import WORK_ON_LOOP, PolicyScan, Searches
 from broker_node.commands.request import Permission, Request, RequestBurst
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.labels import add_tags, missing_tags
@@ -25,11 +25,11 @@ from broker_node.mailbox.tasks.update_terms import TaskUpdate
 from broker_node.mailbox.writing.admission import Offer
 from broker_node.mailbox.writing.screening import (
     ask_model,
-    begin_reading,
     grantees_of,
     lines_for,
     record,
     rejection,
+    run_check,
     search_for_session,
     tags_for_session,
     topic_question,
@@ -94,28 +94,51 @@ def prepare_session_copy(request: Request, offer: Offer, task_id: bytes) -> None
         search_for_session(request, offer, task.record.opening.session)
 
 
-class TaskScreening:
-    """Applies the line of a mailbox to what one request stores in a task.
+def screen_task(
+    request: Request, mailbox: Mailbox, add_content: Callable[[TaskScreening], None]
+) -> tuple[bytes, ...]:
+    """Apply the line of a mailbox to what one request stores in a task, and return the task's tags.
 
-    Add each piece of content, and then call `finish`. A piece that violates a rule for text raises
-    POLICY_VIOLATION at once, also instead of a quarantine. After a piece that needs a long search,
-    nothing is decided until the request runs again.
+    `add_content` passes each piece of content to the screening. Raises POLICY_VIOLATION,
+    UNAVAILABLE, or NotLoaded for a search, a guard or the model.
     """
 
-    def __init__(self, request: Request, mailbox: Mailbox) -> None:
+    def search(scan: PolicyScan) -> TaskScreening:
+        screening = TaskScreening(request, mailbox, scan)
+        add_content(screening)
+        return screening
+
+    return run_check(request, mailbox.address, search).finish()
+
+
+def screen_value(request: Request, mailbox: Mailbox, name: str, value: bytes) -> tuple[bytes, ...]:
+    """Like `screen_task`, for a request whose only content is one JSON value."""
+    return screen_task(request, mailbox, lambda screening: screening.add_value(name, value))
+
+
+class TaskScreening:
+    """Collects the findings in the pieces of content of one call of `screen_task`.
+
+    A piece that violates a rule for text raises POLICY_VIOLATION at once, also instead of a
+    quarantine. After a piece that needs a long search, nothing is decided until the request runs
+    again.
+    """
+
+    def __init__(self, request: Request, mailbox: Mailbox, scan: PolicyScan) -> None:
         self.check = next(iter(lines_for(request, mailbox.address)), None)
         self._request = request
         self._mailbox = mailbox
-        self._reading = begin_reading(request, mailbox.address)
+        self._scan = scan
         self._tagged: list[Finding] = []
         self._in_replaced_reasons: list[Finding] = []
         self._questions: dict[TopicQuestion, str] = {}  # Each has the place of its content.
         self._needs_model_queue = False
+        self._session_copy: tuple[bytes, TaskUpdate] | None = None
 
     def add_value(self, name: str, value: bytes) -> None:
         """Add a JSON value, such as an event or a step."""
         if self.check is not None and value not in (b"", b"null"):
-            self._add(self.check.find_in_value(value, f"the {name}", self._reading))
+            self._add(self.check.find_in_value(value, f"the {name}", self._scan))
             self._add_question(name, value)
 
     def add_object(self, name: str, link: ObjectLink) -> None:
@@ -141,9 +164,9 @@ class TaskScreening:
         if self.check is None or not beginning:
             return
         if is_sealed:
-            findings = self.check.find_in_text(beginning, "", self._reading, is_sealed=True)
+            findings = self.check.find_in_text(beginning, "", self._scan, is_sealed=True)
         else:
-            findings = self.check.find(b"", beginning, self._reading)
+            findings = self.check.find(b"", beginning, self._scan)
             self._add_question("result", beginning)
         self._add(
             finding._replace(place="the result")
@@ -156,11 +179,11 @@ class TaskScreening:
         check, whole = self.check, earlier + text
         if check is None or not text:
             return
-        in_earlier = check.find_in_text(earlier.encode(), "", self._reading)
+        in_earlier = check.find_in_text(earlier.encode(), "", self._scan)
         known = {each.kind: each.number for each in in_earlier}
         for start in _starts_of_pieces(len(whole), _PIECE_CHARS):
             piece = whole[start : start + _PIECE_CHARS].encode()
-            found = check.find_in_text(piece, "the part", self._reading)
+            found = check.find_in_text(piece, "the part", self._scan)
             is_later_piece = start > 0  # Only the first piece has the earlier text.
             self._add(
                 each for each in found if is_later_piece or each.number > known.get(each.kind, 0)
@@ -179,7 +202,7 @@ class TaskScreening:
         """
         if self.check is None or not reason:
             return reason
-        read: Reader = self._reading if can_wait else read_here
+        read: Reader = self._scan if can_wait else read_here
         findings = self.check.find_in_text(reason.encode(errors="replace"), "the reason", read)
         if rejected := [each for each in findings if each.action is not Action.TAG]:
             self._in_replaced_reasons += [each._replace(action=Action.REJECT) for each in rejected]
@@ -194,7 +217,7 @@ class TaskScreening:
         """
         if self.check is None or not schema:
             return True
-        return not self.check.find_in_value(schema, "the schema", self._reading)
+        return not self.check.find_in_value(schema, "the schema", self._scan)
 
     def permits_refusal(self, refusal: str) -> bool:
         """Return whether a question may say why the previous answer was refused.
@@ -203,11 +226,14 @@ class TaskScreening:
         """
         if self.check is None or not refusal:
             return True
-        return not self.check.find_in_text(refusal.encode(), "the refusal", self._reading)
+        return not self.check.find_in_text(refusal.encode(), "the refusal", self._scan)
 
-    def guard_session(self, task_id: bytes, update: TaskUpdate) -> None:
+    def add_session_copy(self, task_id: bytes, update: TaskUpdate) -> None:
+        """Add an update of which the task's session gets a copy, for the guard of that session."""
+        self._session_copy = task_id, update
+
+    def _guard_session(self, task_id: bytes, update: TaskUpdate) -> None:
         """Set `session_tags`, if the task has a guarded session. Raises NotLoaded for the wait."""
-        self._reading.require()
         request, mailbox = self._request, self._mailbox
         if request.broker.access.guarded_line(mailbox.address) is None:
             return  # A guarded session gets no copies from this mailbox.
@@ -222,11 +248,9 @@ class TaskScreening:
         update.session_tags = tags_for_session(request, mailbox.address, session, content)
 
     def finish(self) -> tuple[bytes, ...]:
-        """Apply the topics, and return the tags for the task.
-
-        Raises POLICY_VIOLATION, UNAVAILABLE, or NotLoaded for a search or the model.
-        """
-        self._reading.require()
+        """Ask the guard and the model, once all searches have run. Return the tags for the task."""
+        if self._session_copy is not None:
+            self._guard_session(*self._session_copy)
         if self.check is not None and self._needs_model_queue:
             verdicts = ask_model(self._request, list(self._questions))
             for question, place in self._questions.items():
@@ -238,7 +262,7 @@ class TaskScreening:
 
     def _add(self, findings: Iterable[Finding]) -> None:
         """Keep the findings that only tag, and raise POLICY_VIOLATION for any others."""
-        if not self._reading.is_complete:
+        if not self._scan.is_complete:
             return
         found = list(findings)
         if rejected := [each for each in found if each.action is not Action.TAG]:
@@ -279,9 +303,12 @@ def screen_reason(
     """Screen a reason that is a request's only content, tag `tasks`, and return what to store."""
     if request.broker.access.checks is None:
         return reason
-    screening = TaskScreening(request, mailbox)
-    reason = screening.add_reason(reason, can_wait=False)  # It is short.
-    if tags := screening.finish():
+
+    def add_reason(screening: TaskScreening) -> None:
+        nonlocal reason
+        reason = screening.add_reason(reason, can_wait=False)  # It is short.
+
+    if tags := screen_task(request, mailbox, add_reason):
         for task_id in tasks:
             mark_task(request, mailbox, task_id, tags)
     return reason

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker_node.commands.content import TaskScreening, mark_task
+from broker_node.commands.content import TaskScreening, mark_task, screen_task
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.shared.joined_parts import NO_LABEL, Label
@@ -63,19 +63,22 @@ def screen_parts(
     Raises POLICY_VIOLATION, and the caller then applies `after_violation`; or UNAVAILABLE or
     NotLoaded, which change nothing.
     """
-    screening = TaskScreening(request, mailbox)
-    check, hold = screening.check, output.hold
+    check, hold = next(iter(lines_for(request, mailbox.address)), None), output.hold
     if check is None:
         return [*hold.parts, *parts], Hold()
 
     ends = output.text_ends(_EARLIER_BYTES)
-    _screen_values(screening, parts, known={NO_LABEL, *ends, *[each.label for each in hold.parts]})
-    for text in _texts(output, ends, parts):
-        earlier, new = text.earlier, _joined(text.new)
-        screening.add_continued_text(earlier, new)
-        if check.topics:
-            screening.add_sentences(_finished_sentences(earlier, new))
-    mark_task(request, mailbox, task, screening.finish())
+    known_labels = {NO_LABEL, *ends, *[each.label for each in hold.parts]}
+
+    def add_parts(screening: TaskScreening) -> None:
+        _screen_values(screening, parts, known=known_labels)
+        for text in _texts(output, ends, parts):
+            earlier, new = text.earlier, _joined(text.new)
+            screening.add_continued_text(earlier, new)
+            if check.topics:
+                screening.add_sentences(_finished_sentences(earlier, new))
+
+    mark_task(request, mailbox, task, screen_task(request, mailbox, add_parts))
 
     parts, refused = _without_rest_of_match(check, hold.refused, parts)
     waiting = [*hold.parts, *parts]
@@ -120,13 +123,15 @@ def _may_show_last_sentences(
     request: Request, mailbox: Mailbox, task: bytes, output: Output
 ) -> bool:
     """Return whether the topics permit the sentences that the worker has left unfinished."""
-    screening = TaskScreening(request, mailbox)
-    if screening.check is None or not screening.check.topics:
-        return True
-    for text in _texts(output, output.text_ends(_EARLIER_BYTES), []):
-        screening.add_sentences(_last_chars(text.earlier, unfinished_chars(text.earlier)))
+
+    def add_last_sentences(screening: TaskScreening) -> None:
+        if screening.check is None or not screening.check.topics:
+            return
+        for text in _texts(output, output.text_ends(_EARLIER_BYTES), []):
+            screening.add_sentences(_last_chars(text.earlier, unfinished_chars(text.earlier)))
+
     try:
-        mark_task(request, mailbox, task, screening.finish())
+        mark_task(request, mailbox, task, screen_task(request, mailbox, add_last_sentences))
     except NotLoaded:
         raise
     except (Forbidden, UnavailableError):

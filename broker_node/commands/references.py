@@ -25,7 +25,7 @@ from broker_node.commands.search_order import pause
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.update_terms import TaskUpdate
 from broker_node.mailbox.writing.admission import Offer, attach, attach_files
-from broker_node.mailbox.writing.screening import begin_reading
+from broker_node.mailbox.writing.screening import run_check
 from broker_node.mailbox.writing.transfers import ObjectInquiry, ObjectReply
 from broker_node.storage.object_rows import ObjectLink, object_digest
 from mq9.access.principal import OPERATOR_NAME
@@ -309,9 +309,7 @@ def _check_listed(request: Request, value: bytes, links: tuple[ObjectLink, ...])
     The content policy reads only the files in mq9-files, so any other file would bypass it.
     """
     digests = {link.digest for link in links}
-    reading = begin_reading(request, request.argument)
-    references = reading(references_in, value)
-    reading.require()
+    references = run_check(request, request.argument, lambda read: read(references_in, value))
     for address, object_id in references:
         addresses = {
             address.partition(b"@")[0],

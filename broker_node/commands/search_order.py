@@ -34,7 +34,7 @@ def require_order(request: Request) -> None:
     ticket.size_bytes = ticket.size_bytes or request.size
     lane = Lane(name_of_user(request.author), address_in(request.command.scope, request.argument))
     if ticket.lane is None and _keeps_connection_order(request.broker):
-        lane = searches.tie(ticket, lane, (lane.user, id(request.client)))
+        lane = searches.merge_lanes(ticket, lane, (lane.user, id(request.client)))
     if searches.is_behind(ticket, lane) and not _may_overtake(request):
         raise NotLoaded(partial(searches.wait, ticket, []))
 

@@ -42,7 +42,7 @@ from broker_node.clients.base_session import AnySession
 from broker_node.clients.session import Session
 from broker_node.clients.tenant_subjects import space_of
 from broker_node.cluster.extension import ClusterExtension
-from broker_node.commands.content import TaskScreening, screen_reason
+from broker_node.commands.content import screen_reason, screen_value
 from broker_node.commands.feeds import FeedFetch
 from broker_node.commands.forwardable import NO_SLOT, InternalRequest
 from broker_node.commands.handlers.agent_discover import handle as discover_here
@@ -311,7 +311,6 @@ __all__ = [  # noqa: RUF022  # by topic
     "Report",
     "Task",
     "TaskOpening",
-    "TaskScreening",
     "has_new_questions",
     "mark_announced",
     "marked",
@@ -322,6 +321,7 @@ __all__ = [  # noqa: RUF022  # by topic
     "identity_of",
     "screen_context",
     "screen_reason",
+    "screen_value",
     # Subjects and subscriptions
     "COMMAND_PREFIX",
     "Confirmation",

@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from broker_node.base.callbacks import Done
-from broker_node.commands.content import TaskScreening, screen_reason
+from broker_node.commands.content import TaskScreening, screen_reason, screen_task
 from broker_node.commands.handlers.msg_ack import add_ack_to_event, lease_ms
 from broker_node.commands.live_screening import end_output
 from broker_node.commands.references import (
@@ -164,13 +164,15 @@ def _complete(
         files=files,
     )
     link, beginning = link_of_result(request, mailbox, task, update.result)
+
+    def add_content(screening: TaskScreening) -> None:
+        screen_with_files(request, screening, update, beginning, beginnings)
+        screening.add_session_copy(task, update)
+
     refusal: Mq9Error | None = None
     try:
         if request.broker.access.checks is not None:
-            screening = TaskScreening(request, mailbox)
-            screen_with_files(request, screening, update, beginning, beginnings)
-            screening.guard_session(task, update)
-            update.tags = screening.finish()
+            update.tags = screen_task(request, mailbox, add_content)
         update.link = link
     except Forbidden as failure:
         # Most clients wait for no reply here. If only the request failed, the lease would expire,

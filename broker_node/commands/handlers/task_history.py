@@ -14,7 +14,7 @@ import msgspec
 
 from broker_node.access.guards import GuardTicket
 from broker_node.base.callbacks import Done
-from broker_node.commands.content import TaskScreening, mark_task
+from broker_node.commands.content import mark_task, screen_task, screen_value
 from broker_node.commands.references import link_of_snapshot
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.context.entries import HistoryRequest, NewEntry, RemoteHistory
@@ -133,12 +133,11 @@ def _append(
     partition, value = request.partition, bytes(body.append)
     check_utf8(value, "an entry")
     link = link_of_snapshot(request, mailbox, task.id, value)
-    screening = TaskScreening(request, mailbox)
     if link is None:
-        screening.add_value("entry", value)
+        tags = screen_value(request, mailbox, "entry", value)
     else:
-        screening.add_object("entry", link)
-    mark_task(request, mailbox, task.id, screening.finish())
+        tags = screen_task(request, mailbox, lambda screening: screening.add_object("entry", link))
+    mark_task(request, mailbox, task.id, tags)
     entry = NewEntry(
         value,
         body.key or "",

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from broker_node.commands.content import TaskScreening, mark_task
+from broker_node.commands.content import mark_task, screen_value
 from broker_node.commands.request import Request
 from broker_node.commands.task_names import audit_first_message, task_in
 from broker_node.mailbox.model import Mailbox
@@ -121,9 +121,7 @@ def check_content(
             "INVALID_REQUEST",
             reason='the task is sealed, so the value of a signal must be {"$sealed": ...}',
         )
-    screening = TaskScreening(request, mailbox)
-    screening.add_value("signal", signal.value)
-    return screening.finish()
+    return screen_value(request, mailbox, "signal", signal.value)
 
 
 def _first_header(request: Request, mailbox: Mailbox, task: Task) -> bytes:

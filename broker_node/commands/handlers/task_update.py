@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker_node.commands.content import TaskScreening
+from broker_node.commands.content import TaskScreening, screen_task
 from broker_node.commands.handlers.msg_ack import lease_ms
 from broker_node.commands.live_screening import end_output
 from broker_node.commands.references import (
@@ -144,11 +144,13 @@ def _commit(
     if request.broker.access.checks is not None:
         if update.fence and update.ends_run:
             end_output(request, mailbox, [task])
-        screening = TaskScreening(request, mailbox)
-        screen_with_files(request, screening, update, beginning, beginnings)
-        _screen(screening, update)
-        screening.guard_session(task, update)
-        update.tags = screening.finish()
+
+        def add_content(screening: TaskScreening) -> None:
+            screen_with_files(request, screening, update, beginning, beginnings)
+            _screen(screening, update)
+            screening.add_session_copy(task, update)
+
+        update.tags = screen_task(request, mailbox, add_content)
 
     change = partial(partition.tasks.stage_update, mailbox, task, update)
     changes_journal = update.steps or update.wait or update.pause or update.free

@@ -28,13 +28,13 @@ from broker_node.core import (
     Request,
     Route,
     Scope,
-    TaskScreening,
     admit,
     admit_or_hold,
     copy_for_session,
     find_route,
     prepare,
     screen_context,
+    screen_value,
     spawn,
     wait,
 )
@@ -222,11 +222,8 @@ def _screen_fields(request: Request) -> None:
     if not is_sealed_value(content):
         _screen(request, _JSON_HEADER, msgspec.json.encode(fields))
         return
-    screening = TaskScreening(
-        request, stand_in(request.partition.durable, target_of(request).address)
-    )
-    screening.add_value("value", content)
-    screening.finish()
+    remote = stand_in(request.partition.durable, target_of(request).address)
+    screen_value(request, remote, "value", content)
 
 
 def _screen(request: Request, header: bytes, content: bytes) -> NewMessage:

@@ -17,8 +17,8 @@ from broker_node.core import (
     RemoteHistory,
     Request,
     TaskOpening,
-    TaskScreening,
     admit,
+    screen_value,
 )
 from broker_node.features.federation.addresses import check_name
 from broker_node.features.federation.origins import ENTRY_OF_PEER
@@ -66,9 +66,7 @@ def _append(request: Request, call: RemoteHistory, agent: bytes) -> None:
         raise error("INVALID_REQUEST", reason="the id of the task is not valid")
     check_utf8(call.entry, "an entry")
     read(_values, call.entry)  # It raises unless the entry is JSON.
-    screening = TaskScreening(request, session)
-    screening.add_value("entry", call.entry)
-    screening.finish()
+    screen_value(request, session, "entry", call.entry)
     _ask_guard(request, call.entry)
 
     turn = TaskOpening(call.task, session=session.address, author=request.author)
@@ -81,7 +79,7 @@ def _append(request: Request, call: RemoteHistory, agent: bytes) -> None:
 
 
 def _ask_guard(request: Request, entry: bytes) -> None:
-    """Show an entry to the guard of the session, if it has one. `TaskScreening` asks no guard."""
+    """Show an entry to the guard of the session, if it has one. `screen_value` asks no guard."""
     session = request.mailbox()
     checks = request.broker.access.checks
     check = checks.line_for(session.address) if checks is not None else None

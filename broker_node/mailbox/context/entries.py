@@ -259,11 +259,12 @@ class ConversationEntries:
             return ""
         text = message.payload.decode("utf-8-sig", "replace")
         access, ticket = self._mailboxes.access, SearchTicket()
+        may_quote = partial(access.may_quote, session.address, reader, text=text)
         while True:
-            reading = access.searches.begin(ticket, Lane(BROKER_USER, reader))
-            is_permitted = access.may_quote(session.address, reader, reading, text)
             try:
-                reading.require()
+                is_permitted = access.searches.run_check(
+                    ticket, Lane(BROKER_USER, reader), may_quote
+                )
             except NotLoaded as missing:
                 yield missing
             else:

@@ -30,10 +30,11 @@ def screen_context(
 def _permitted(
     access: AccessControl, session: bytes, address: bytes, context: bytes, ticket: SearchTicket
 ) -> bytes:
-    reading = access.searches.begin(ticket, Lane(BROKER_USER, address))
-    permitted = only_permitted(context, partial(access.may_quote, session, address, reading))
-    reading.require()
-    return permitted
+    return access.searches.run_check(
+        ticket,
+        Lane(BROKER_USER, address),
+        lambda read: only_permitted(context, partial(access.may_quote, session, address, read)),
+    )
 
 
 def _attempt(

@@ -225,10 +225,13 @@ class Moves:
         if check is None:
             return signals, []
         tags: list[bytes] = []
-        searches = self._writer.mailboxes.access.searches
-        reading = searches.begin(ticket.searches, Lane(BROKER_USER, address))
-        found = [check.find_in_value(each.content, "the signal", reading) for each in signals]
-        reading.require()
+        found = self._writer.mailboxes.access.searches.run_check(
+            ticket.searches,
+            Lane(BROKER_USER, address),
+            lambda read: [
+                check.find_in_value(each.content, "the signal", read) for each in signals
+            ],
+        )
         for signal, findings in zip(signals, found, strict=True):
             if rejected := [each for each in findings if each.action is not Action.TAG]:
                 raise violation(rejected)

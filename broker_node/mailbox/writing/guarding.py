@@ -58,15 +58,18 @@ def ask_guards(
     access: AccessControl, ticket: GuardTicket, sender: str, arrivals: Sequence[Arrival]
 ) -> list[list[Finding]]:
     """Return the findings for each arrival. Raises UNAVAILABLE, or NotLoaded for a wait."""
-    reading = access.searches.begin(ticket.searches, Lane(sender, arrivals[0].address))
-    prepared = [_prepare(access, sender, each, reading) for each in arrivals]
-    reading.require()
+    lane = Lane(sender, arrivals[0].address)
+    prepared = access.searches.run_check(
+        ticket.searches,
+        lane,
+        lambda read: [_prepare(access, sender, each, read) for each in arrivals],
+    )
     found = [findings for _, findings in prepared]
     if any(each.action is Action.REJECT for findings in found for each in findings):
         return found
     questions = [question for question, _ in prepared if question is not None]
     size_bytes = sum(len(content) for each in arrivals for content in each.contents)
-    access.guards.require_answers(ticket, Lane(sender, arrivals[0].address), questions, size_bytes)
+    access.guards.require_answers(ticket, lane, questions, size_bytes)
     for arrival, (question, findings) in zip(arrivals, prepared, strict=True):
         if question is None:
             continue

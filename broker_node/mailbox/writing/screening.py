@@ -16,9 +16,9 @@ See docs/design/access.md#content-policy.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 from broker_node.access.guards import ASKER, GuardTicket
 from broker_node.access.model_queue import (
@@ -28,7 +28,7 @@ from broker_node.access.model_queue import (
     TopicQuestion,
     Verdict,
 )
-from broker_node.access.searches import Lane, Reading, SearchTicket
+from broker_node.access.searches import Lane, PolicyScan, SearchTicket
 from broker_node.base.callbacks import Done
 from broker_node.base.subjects import STREAM_PREFIX
 from broker_node.mailbox.writing.guarding import Arrival, ask_guards
@@ -61,6 +61,8 @@ if TYPE_CHECKING:
     from broker_node.mailbox.writing.admission import Offer
     from broker_node.storage.object_rows import ObjectLink
     from mq9.common.config.settings import Settings
+
+T = TypeVar("T")
 
 BROKER_USER: Final = "$broker"  # in the lanes of content that no client waits for
 
@@ -105,10 +107,10 @@ def search_ticket(request: Request) -> SearchTicket:
     return request.guard_ticket.searches
 
 
-def begin_reading(request: Request, address: bytes) -> Reading:
-    """Return the reader for what a request stores in this mailbox."""
+def run_check(request: Request, address: bytes, check: Callable[[PolicyScan], T]) -> T:
+    """Run a check of what a request stores in this mailbox. Raises NotLoaded for a long search."""
     lane = Lane(name_of_user(request.author), address)
-    return request.broker.access.searches.begin(search_ticket(request), lane)
+    return request.broker.access.searches.run_check(search_ticket(request), lane, check)
 
 
 def lines_for(request: Request, *addresses: bytes) -> list[Check]:
@@ -204,14 +206,16 @@ def _search(
     request: Request, offers: Sequence[Offer], lines: list[list[Check]]
 ) -> list[list[Finding]]:
     """Return for each message what its lines find without a model. Raises NotLoaded."""
-    reading = begin_reading(request, offers[0].address)
-    found = []
-    for offer, checks in zip(offers, lines, strict=True):
-        found.append([each for check in checks for each in _in_message(check, offer, reading)])
-        # A later wait for these texts would cost the request its place behind a guard.
-        _prose(offer, checks, reading)
-    reading.require()
-    return found
+
+    def find_all(read: Reader) -> list[list[Finding]]:
+        found = []
+        for offer, checks in zip(offers, lines, strict=True):
+            found.append([each for check in checks for each in _in_message(check, offer, read)])
+            # A later wait for these texts would cost the request its place behind a guard.
+            _prose(offer, checks, read)
+        return found
+
+    return run_check(request, offers[0].address, find_all)
 
 
 def _enforce(request: Request, offer: Offer, findings: list[Finding]) -> None:
@@ -232,30 +236,35 @@ def _find_later(mailboxes: Mailboxes, offer: Offer) -> list[Finding]:
     if policy is None:
         return []
     ticket = offer.search_ticket if offer.guard_ticket is None else offer.guard_ticket.searches
-    reading = access.searches.begin(ticket, Lane(BROKER_USER, offer.address))
+    lane = Lane(BROKER_USER, offer.address)
     if policy == "again":
         lines = access.lines_of_author(offer.author, offer.address)
-        found = [each for line in lines for each in line.find(offer.header, offer.payload, reading)]
-        reading.require()
+
+        def find_again(read: Reader) -> list[Finding]:
+            return [each for line in lines for each in line.find(offer.header, offer.payload, read)]
+
+        found = access.searches.run_check(ticket, lane, find_again)
         return access.only_tags(found) + _guard_findings_again(access, offer)
 
     came_from = offer.came_from or offer.source.address
-    findings = _find_passed_on(mailboxes, offer, came_from, reading)
+    find_passed_on = partial(_find_passed_on, mailboxes, offer, came_from)
+    by_content = access.searches.run_check(ticket, lane, find_passed_on)
+    # Findings that do more than tag raise POLICY_VIOLATION, also instead of a quarantine.
+    findings = [each for found in by_content for each in access.only_tags(found)]
     return findings + _guard_findings_later(mailboxes, offer, came_from)
 
 
 def _find_passed_on(
-    mailboxes: Mailboxes, offer: Offer, came_from: bytes, reading: Reading
-) -> list[Finding]:
-    """Return the tags of the new line. Raises POLICY_VIOLATION, also instead of a quarantine."""
+    mailboxes: Mailboxes, offer: Offer, came_from: bytes, read: Reader
+) -> list[list[Finding]]:
+    """Return the findings of the new mailbox's line, for the payload and for each file."""
     access = mailboxes.access
     check = access.other_line(came_from, offer.address)
     if check is None or access.checks is None:
         return []
-    found = [check.find(offer.header, each, reading) for each in _stored_contents(mailboxes, offer)]
-    reading.require()
+    found = [check.find(offer.header, each, read) for each in _stored_contents(mailboxes, offer)]
     unread = check.find_without_model(access.checks.line_for(came_from))
-    return [each for findings in found for each in access.only_tags(findings + unread)]
+    return [findings + unread for findings in found]
 
 
 def _stored_contents(mailboxes: Mailboxes, offer: Offer) -> list[bytes]:
@@ -423,9 +432,11 @@ def _add_verdicts(
     request: Request, offers: Sequence[Offer], lines: list[list[Check]], found: list[list[Finding]]
 ) -> None:
     """Add the findings of the model to `found`, and raise an error if they reject a message."""
-    reading = begin_reading(request, offers[0].address)
-    proses = [_prose(offer, checks, reading) for offer, checks in zip(offers, lines, strict=True)]
-    reading.require()
+
+    def extract_prose(read: Reader) -> list[Prose]:
+        return [_prose(offer, checks, read) for offer, checks in zip(offers, lines, strict=True)]
+
+    proses = run_check(request, offers[0].address, extract_prose)
     asked = list(map(_questions, offers, lines, proses))
     verdicts = ask_model(request, [question for pairs in asked for _, question in pairs])
     for offer, checks, prose, pairs, findings in zip(
