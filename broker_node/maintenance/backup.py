@@ -23,6 +23,7 @@ from broker_node.maintenance.backup_part import LocalPart, serve
 from broker_node.maintenance.cluster_files import FILE, load
 from broker_node.storage.backup import STOPPED, BrokerCopier, Manifest, back_up
 from broker_node.storage.backup_age import note_attempt, note_completion
+from broker_node.storage.backup_progress import BackupProgress, Report
 from broker_node.storage.journal import unfinished_checkpoint
 from mq9.common.files.backups import is_backup
 from mq9.errors import error
@@ -32,6 +33,11 @@ NOT_ONE_MOMENT: Final = (
     "If the brokers are of different moments, messages between slots can be lost or doubled after a restore. "
     "`mq9 cluster backup` copies one moment"
 )
+
+
+def new_copier(report: Report, deadline_s: float, stage_dir: Path | None) -> BrokerCopier:
+    """Return the copier for one backup. `report` gets its progress."""
+    return BrokerCopier(BackupProgress(report, deadline_s), stage_dir)
 
 
 def back_up_directory(

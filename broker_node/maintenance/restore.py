@@ -17,7 +17,7 @@ from broker_node.maintenance.backup import NOT_ONE_MOMENT
 from broker_node.maintenance.restore_merge import restore_merged
 from broker_node.restoration import mark_restored
 from broker_node.storage.backup import Manifest, restore
-from broker_node.storage.backup_progress import BackupProgress
+from broker_node.storage.backup_progress import BackupProgress as BackupProgress  # noqa: PLC0414  # for callers
 
 _EARLIER_RELEASE: Final = (
     "warning: an earlier release has written this backup, so new messages get the ids of lost ones. "

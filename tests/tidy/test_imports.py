@@ -84,6 +84,7 @@ SEPARATE: Final = {
     **dict.fromkeys(ADAPTERS, ("mq9.client", "mq9.protocol")),
     "broker_node": ("mq9.client", "mq9.integrations", "mq9.a2a"),
     **dict.fromkeys(BROKER, ("meta_service",)),
+    "mq9.cli": ("broker_node.storage",),  # broker_node.maintenance opens the stores for it
     "broker_node.features": ("broker_node.protocols", "meta_service"),
     "broker_node.cluster.transport": (
         "broker_node.cluster.replication",
@@ -165,6 +166,7 @@ def test_imports_go_down() -> None:
         ("broker_node.restoration.marks", "meta_service.change"),
         ("broker_node.features.new.rows", "meta_service.change"),
         ("broker_node.process.server", "broker_node.maintenance.trim"),
+        ("mq9.cli.servers.workers", "broker_node.storage.lmdb_store"),
     ],
 )
 def test_rules_refuse(source: str, target: str) -> None:

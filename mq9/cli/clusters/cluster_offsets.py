@@ -10,7 +10,7 @@ from contextlib import suppress
 
 import msgspec
 
-from broker_node.storage.layout import SEQUENCE_BITS, id_in_address, slot_of
+from broker_node.maintenance.addresses import id_in, slot_number
 from mq9.cli.clusters.cluster_session import ClusterSession
 from mq9.cli.common import output
 from mq9.cli.diagnosis.top import MonitorSession
@@ -59,29 +59,19 @@ async def run(
         output.note(
             "some names are missing: they need a running replica, and the monitoring pages of a broker (--monitor)"
         )
-    is_selected_by_name = address and _id_in(address) is None
+    is_selected_by_name = address and id_in(address) is None
     if is_selected_by_name and any(each.mail_address == HIDDEN for each in groups):
         output.note(
             f"a mailbox without a name here is in the slot of {address}, but can be another one"
         )
 
 
-def _id_in(address: str) -> int | None:
-    """Return the id in an address of the form `$mailboxes.ID`, or None for other addresses."""
-    return id_in_address(address.encode())
-
-
 def _slots_of(view: meta.Delta, address: str | None) -> list[meta.Slot]:
     """Return the slot of the mailbox at `address`, or all slots without an address."""
     if address is None or not view.slots:
         return list(view.slots)
-    number = _slot_number(address, view.config.slots)
+    number = slot_number(address, view.config.slots)
     return [slot for slot in view.slots if slot.slot == number]
-
-
-def _slot_number(address: str, slots: int) -> int:
-    mailbox_id = _id_in(address)
-    return slot_of(address.encode(), slots) if mailbox_id is None else mailbox_id >> SEQUENCE_BITS
 
 
 def _of_mailbox(
@@ -91,7 +81,7 @@ def _of_mailbox(
 
     The monitoring pages hide private addresses, so any mailbox with a hidden address can match.
     """
-    if (mailbox_id := _id_in(address)) is not None:
+    if (mailbox_id := id_in(address)) is not None:
         return [each for each in groups if each.id == str(mailbox_id)]
     is_public = any(each.mail_address == address for each in names.values())
     shown_address = address if is_public else HIDDEN

@@ -16,7 +16,7 @@ import signal
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -25,16 +25,15 @@ from typing import Any, Final
 import anyio
 
 from broker_node.base import c_functions
-from broker_node.cluster.replication.stored_view import load_view
 from broker_node.maintenance.cluster_files import HOST, ClusterFiles
+from broker_node.maintenance.stopped_stores import stored_cluster
 from broker_node.registry import model_runtime
-from broker_node.storage.lmdb_store import LmdbStore
 from mq9.cli.clusters.cluster_session import change_cluster
 from mq9.cli.common import output
 from mq9.common.base.backoff import next_pause
 from mq9.common.files.text_files import read_end
 from mq9.common.net.certificates import Files, cluster_tls
-from mq9.errors import Mq9Error, error
+from mq9.errors import error
 from mq9.lmdb_format.lmdb_file import DATA_FILE
 from mq9.meta.client import Access, MetaClient
 from mq9.v1 import meta_pb2 as meta
@@ -266,22 +265,11 @@ async def _rebuild_if_lost(files: ClusterFiles) -> None:
         view = await client.view()
         if any(slot.replicas for slot in view.slots):
             return
-        stored_ids = {await asyncio.to_thread(_stored_cluster, each) for each in directories}
+        stored_ids = {await asyncio.to_thread(stored_cluster, each) for each in directories}
         other_clusters = stored_ids - {b"", view.config.cluster_id}
         if other_clusters:
             output.note("the meta service has lost its data, and is rebuilt from the brokers")
             await change_cluster(client, rebuild={})
-
-
-def _stored_cluster(directory: Path) -> bytes:
-    """The cluster in the stored view of a broker.
-
-    Empty if there is none, or if the store does not open.
-    """
-    with suppress(Mq9Error), closing(LmdbStore(directory)) as store:
-        known = load_view(store)
-        return known.config.cluster_id if known is not None else b""
-    return b""
 
 
 async def _wait_until_led(files: ClusterFiles) -> None:

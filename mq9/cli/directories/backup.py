@@ -46,11 +46,9 @@ def backup(
     ] = None,
 ) -> None:
     """Take and verify a point-in-time backup of a running server."""
-    from broker_node.maintenance.backup import back_up_directory, serve_part, summary_of  # noqa: PLC0415
-    from broker_node.storage.backup import BrokerCopier  # noqa: PLC0415
-    from broker_node.storage.backup_progress import BackupProgress  # noqa: PLC0415
+    from broker_node.maintenance.backup import back_up_directory, new_copier, serve_part, summary_of  # noqa: PLC0415
 
-    copier = BrokerCopier(BackupProgress(_print_progress, deadline or math.inf), stage_dir)
+    copier = new_copier(_print_progress, deadline or math.inf, stage_dir)
     with _disk_errors():
         if part:
             serve_part(directory, target, copier)
@@ -89,9 +87,8 @@ def restore(
     new cluster.
     """
     from broker_node.maintenance.backup import summary_of  # noqa: PLC0415
-    from broker_node.maintenance.restore import RestoreOptions, restore_directory  # noqa: PLC0415
+    from broker_node.maintenance.restore import BackupProgress, RestoreOptions, restore_directory  # noqa: PLC0415
     from broker_node.maintenance.restore_merge import has_data  # noqa: PLC0415
-    from broker_node.storage.backup_progress import BackupProgress  # noqa: PLC0415
 
     if keep_ids and skip_ids:
         raise error("INVALID_REQUEST", reason="use only one of --keep-ids and --skip-ids")

@@ -22,13 +22,9 @@ def verify(
 ) -> None:
     """Check a data directory, and list its corrupt records. Changes nothing.
     Exits with 1 if there is corruption, or if a backup has changed."""
-    # `--help` does not need the store. If the server packages are missing, the first import fails
-    # before any result is printed.
-    import broker_node.storage.lmdb_store  # noqa: F401, PLC0415
-    from broker_node.maintenance.verify_backup import verify_backups  # noqa: PLC0415
-    from broker_node.storage.verify import verify_directory  # noqa: PLC0415
+    from broker_node.maintenance.verify import verify_any  # noqa: PLC0415  # not for --help
 
-    report = verify_backups(directory) or verify_directory(directory)
+    report = verify_any(directory)
     if json:
         output.json_line(
             {

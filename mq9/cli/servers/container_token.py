@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from broker_node.storage.directory import make_directory, sync_directory
+from broker_node.maintenance.folders import make_directory, sync_directory
 from mq9.cli.servers.container_volumes import TOKEN_FILE
 from mq9.common.config.limits import SECRET_FILE_BYTES_MAX
 from mq9.common.config.settings import is_local, split_list, url_host

@@ -21,17 +21,16 @@ from __future__ import annotations
 import shlex
 import shutil
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 
 from broker_node.cluster.membership import server_data
 from broker_node.cluster.membership.combined_store import combine_stores
-from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, read_id
 from broker_node.cluster.membership.server_data import CARRIED_FILE, CONVERTING_FILE, MERGING_FOLDER
 from broker_node.maintenance import cluster_files
 from broker_node.maintenance.cluster_files import FILE, FIRST_BROKER
-from broker_node.storage.directory import sync_directory
-from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.maintenance.folders import sync_directory
+from broker_node.maintenance.stopped_stores import has_joined_cluster
 from meta_service.stored_state import read_state
 from mq9.access.policy import Policy
 from mq9.cli.common import output
@@ -65,13 +64,12 @@ def prepare_for_cluster(root: Path, access_file: str, *, has_brokers: bool) -> b
         if not (root / DATA_FILE).exists():
             return False
     server_data.check_not_copied(root)
-    with closing(LmdbStore(root)) as store:  # This fails while the server runs.
-        is_member = read_id(store, CLUSTER_KEY) and not (root / CONVERTING_FILE).exists()
-        if is_member:
-            raise error(
-                "INVALID_REQUEST",
-                reason=f"{root} is the data directory of one member of a cluster: use `mq9 broker`",
-            )
+    has_joined = has_joined_cluster(root)  # This fails while the server runs.
+    if has_joined and not (root / CONVERTING_FILE).exists():
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"{root} is the data directory of one member of a cluster: use `mq9 broker`",
+        )
     # This raises an error for a missing file, or a wrong line.
     Policy(server_data.users_of(root, access_file))
     server_data.write_file(

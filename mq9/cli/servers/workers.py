@@ -24,11 +24,10 @@ from typing import Final
 
 from broker_node.clients.lame_duck import is_set
 from broker_node.cluster.membership import server_data
-from broker_node.cluster.membership.conversion import convert, needs_conversion
 from broker_node.cluster.membership.first_broker import set_users
 from broker_node.maintenance import cluster_files
+from broker_node.maintenance.stopped_stores import convert_for_workers
 from broker_node.process.ready import other_addresses
-from broker_node.storage.lmdb_store import LmdbStore
 from mq9 import __version__
 from mq9.access.operator_key import print_login_link
 from mq9.access.policy import Policy
@@ -131,13 +130,7 @@ def _convert(root: Path, port: int) -> None:
             "INVALID_REQUEST",
             reason=f"{root} has the data of a single broker ({DATA_FILE}) and that of workers: move one away",
         )
-    store = LmdbStore(root)
-    try:
-        if needs_conversion(store):
-            output.note(f"converting {root} for several workers")
-            convert(store)
-    finally:
-        store.close()
+    convert_for_workers(root, output.note)
     cluster_files.prepare(root, brokers=1, metas=1, port=port, is_shared=True)
     server_data.move_store(root, folder)
 
