@@ -10,6 +10,7 @@ Zensical is the successor of Material for MkDocs, whose development has ended. T
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -20,6 +21,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 import yaml
+
+import mq9
+from mq9.client.runtime.internal_names import internal_names
 
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"
@@ -117,9 +121,7 @@ def _for_generator(file: Path, text: str) -> str:
     text = TAB.sub(_tab, text)
     if file.name == "python-api.md":
         row = re.compile(r"^\| `(mq9[\w.]+)`", re.MULTILINE)
-        return row.sub(r"| [`\1`](#\1)", text) + "".join(
-            f"\n::: {name}\n" for name in row.findall(text)
-        )
+        return row.sub(r"| [`\1`](#\1)", text) + "".join(map(api_entry, row.findall(text)))
     if (
         file.suffix != ".md"
         or file.parent.name in ("design", "contributing")
@@ -127,6 +129,14 @@ def _for_generator(file: Path, text: str) -> str:
     ):
         return f"---\nsearch:\n  exclude: true\n---\n{text}"  # they would hide the pages for users
     return text
+
+
+def api_entry(name: str) -> str:
+    """The directive that shows a name of the package, without its private and internal members."""
+    thing = getattr(mq9, name.removeprefix("mq9."))
+    internal = sorted(internal_names(thing)) if isinstance(thing, type) else []
+    filters = json.dumps(["!^_", *(f"!^{each}$" for each in internal)])
+    return f"\n::: {name}\n    options:\n      filters: {filters}\n"
 
 
 def _menu(index: Path) -> list[object]:

@@ -23,7 +23,6 @@ plugins:
           paths: [..]
           options:
             docstring_style: null
-            filters: ["!^_"]
             inherited_members: true
             line_length: 80
             members_order: source

@@ -38,6 +38,7 @@ from mq9.client.requests.schedules import ScheduleCommands
 from mq9.client.requests.webhooks import WebhookCommands
 from mq9.client.runtime.background import acquire, call_on, process_number, run_on
 from mq9.client.runtime.closing import Closing
+from mq9.client.runtime.internal_names import internal
 from mq9.client.tasks.search import SearchCommands
 from mq9.client.tasks.task import Task, signal_fields, submitted_task
 from mq9.client.tasks.task_group import GroupSender, TaskGroup
@@ -59,6 +60,7 @@ def _handler_consumer(*arguments: Any) -> object:
     return HandlerConsumer(*arguments)
 
 
+@internal("certificate_end_s", "needs_credentials", "reading")
 class Client(
     ScheduleCommands,
     DelayCommands,

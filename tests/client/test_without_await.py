@@ -50,12 +50,7 @@ def coroutines(value, path, seen, arguments):
     elif type(value).__module__.startswith("mq9.") and type(value) not in seen:
         seen.add(type(value))
         for name in dir(value):
-            # a store is internal
-            if (
-                not name.startswith("_")
-                and name != "store"
-                and not hasattr(io.BufferedReader, name)
-            ):
+            if not name.startswith("_") and not hasattr(io.BufferedReader, name):
                 yield from coroutines(
                     used(value, name, arguments), f"{path}.{name}", seen, arguments
                 )

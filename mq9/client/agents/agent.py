@@ -22,6 +22,7 @@ from mq9.client.data.message import AgentAddress, MailboxInfo, Message
 from mq9.client.data.wire import MailboxSettings, check_options
 from mq9.client.requests.declarations import Declarations
 from mq9.client.requests.heartbeats import HEARTBEAT_S, Heartbeats, Instance
+from mq9.client.runtime.internal_names import internal
 from mq9.errors import CapacityError, Mq9Error, NotFound, RequestError, error
 from mq9.protocol.address import public_address
 from mq9.protocol.agent_names import LEASE_HEADER, address_of
@@ -45,6 +46,7 @@ class AgentOptions(MailboxSettings, total=False):
     temporary: bool
 
 
+@internal("find_mailbox")
 class Agent:
     """A registered agent. `name` is its name, and `address` is its mailbox.
 

@@ -23,6 +23,7 @@ from mq9.client.data.values import decode_payload
 from mq9.client.runtime.background import running_loop
 from mq9.client.runtime.blocking import Finished, FinishedFlag, also_blocking, finished
 from mq9.client.runtime.calls import BackgroundLoop
+from mq9.client.runtime.internal_names import internal
 from mq9.common.config.limits import GROUP_LAG_COUNT_MAX
 from mq9.common.files import exact_json
 from mq9.errors import Mq9Error, error
@@ -75,6 +76,15 @@ class _Acknowledged:
 ACKNOWLEDGED: Final = _Acknowledged()
 
 
+@internal(
+    "blocks_caller",
+    "has_files",
+    "sealed_head",
+    "set_blocking",
+    "set_mail_address",
+    "set_objects",
+    "set_source",
+)
 @dataclass(slots=True)
 class Message:
     """One stored message. The first four fields are those of the published SDK, in the same order.
@@ -350,6 +360,7 @@ class AgentAddress(str):
         return type(self), (self.mailbox,)
 
 
+@internal("filters")
 class Capability(str):
     """What an agent must be able to do, in plain words.
 

@@ -93,6 +93,7 @@ from mq9.client.runs.task_results import close_file, store_result
 from mq9.client.runs.waits import SETTLE_S, Wait, Waits, wait_fields
 from mq9.client.runs.waits import Suspended as Suspended  # noqa: PLC0414  # A public re-export.
 from mq9.client.runtime import green
+from mq9.client.runtime.internal_names import internal
 from mq9.client.runtime.threads import FunctionThreads
 from mq9.client.tasks.inputs import result_converter
 from mq9.client.tasks.refusals import is_refusal
@@ -124,6 +125,32 @@ Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 
+@internal(
+    "acknowledge",
+    "can_continue_with",
+    "close_output",
+    "complete",
+    "continue_with",
+    "end",
+    "execute",
+    "fail",
+    "flush_output",
+    "hold_cleanup",
+    "is_acknowledged",
+    "is_loaded",
+    "is_suspended",
+    "limit_end_s",
+    "link",
+    "load",
+    "open_run",
+    "park",
+    "release",
+    "replay_only",
+    "stopped_by",
+    "update",
+    "wait_for_end",
+    "yields_place",
+)
 class RunningTask:
     """One run of a function for a message:
     `async def research(topic: str, task: mq9.RunningTask) -> str: ...`

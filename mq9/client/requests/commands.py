@@ -79,6 +79,7 @@ from mq9.client.requests.objects import ObjectStore
 from mq9.client.requests.own_agents import OwnAgents
 from mq9.client.requests.queries import Query, QueryOptions, all_messages, first_messages
 from mq9.client.requests.repeats import RepeatedMessages
+from mq9.client.runtime.internal_names import internal
 from mq9.client.transport.connection import Connection, ConnectOptions, server_list
 from mq9.client.transport.retry import Attempts
 from mq9.common.config.limits import FETCH_MESSAGES_DEFAULT
@@ -121,6 +122,21 @@ class Leased(list[Message]):
 fetch_observer: ContextVar[Callable[[Attempts], None] | None] = ContextVar("observer", default=None)
 
 
+@internal(
+    "agent_records",
+    "channel",
+    "generation",
+    "linger_s",
+    "names",
+    "next_id",
+    "objects",
+    "on_loop",
+    "own_agents",
+    "own_mailboxes",
+    "post",
+    "sealer",
+    "send_run",
+)
 class CommandClient:
     """The commands over one connection. `Client` adds connecting, closing and consumers."""
 

@@ -35,6 +35,7 @@ from mq9.client.data.values import encode_json
 from mq9.client.data.wire import Payload, SendOptions, message_from
 from mq9.client.requests.agent_addresses import open_with_key
 from mq9.client.requests.commands import CommandClient
+from mq9.client.runtime.internal_names import internal
 from mq9.client.tasks.corrections import send_correction
 from mq9.client.tasks.inputs import result_converter
 from mq9.client.tasks.status import (
@@ -105,6 +106,7 @@ EVENTS_MAX: Final = internal_bound("client.task.events", 1000)
 Result = TypeVar("Result")
 
 
+@internal("asked", "given_address", "reader")
 class Task:
     """A task that any client can follow: `id` is a text, which `Client.task` accepts.
 
