@@ -37,13 +37,16 @@ SLOW := -m "(slow or heavy) and not ($(NOT_IN_CHECKS))" --timeout 600
 MYPY_PRODUCT := $(if $(PART),$(BIN)/python -m scripts.parts types $(PART),$(BIN)/mypy mq9 broker_node meta_service)
 # `make check-changed` compares with this branch or commit.
 BASE ?= origin/main
+# Each run stalls the tests in another way (tests/support/stalls.py). A failure names the seed.
+SEED := $(shell date +%s)
+STALLED := -m "not (tidy or $(NOT_IN_CHECKS))" --timeout 600 --stalls $(SEED)
 # Tests start hundreds of processes. Without this, they compile the source each time if the environment sets the variable.
 export PYTHONDONTWRITEBYTECODE :=
 # The threads of numpy use a processor while they wait. A broker sets this too, but pytest imports numpy before it.
-test slow sample bounds compat check-changed: export OPENBLAS_NUM_THREADS := 1
+test slow sample bounds compat check-changed stalls: export OPENBLAS_NUM_THREADS := 1
 
 .DEFAULT_GOAL := help
-.PHONY: help run hnsw models test programs slow sample bounds compat check check-changed newest lint types types-native format long bench fuzz interop sdk cluster containers coverage pythons transcripts docs site site-search dist lock clean
+.PHONY: help run hnsw models test programs slow sample bounds compat check check-changed stalls newest lint types types-native format long bench fuzz interop sdk cluster containers coverage pythons transcripts docs site site-search dist lock clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 22
@@ -109,6 +112,10 @@ check: $(DEV_SLOW) $(if $(PART),,$(VENV)/.installed-site) ## run lint and type c
 
 check-changed: lint types $(DEV_SLOW) ## run lint and type checks, and the tests that the changes since BASE=origin/main can affect
 	$(PYTEST) $(PARALLEL) -m "not (tidy or $(NOT_IN_CHECKS))" --timeout 600 --changed-since $(BASE) $(ARGS)
+	$(PYTEST) $(PARALLEL) $(STALLED) --edited-since $(BASE) $(ARGS)
+
+stalls: $(DEV_SLOW) ## run the fast and slow tests while their event loops stall at random; SEED=7 repeats a run
+	$(PYTEST) $(PARALLEL) $(STALLED) $(ARGS)
 
 newest: ## check the adapters with the newest frameworks that the extras permit, in a new .venv-newest
 	rm -rf .venv-newest

@@ -8,7 +8,6 @@ import inspect
 import json
 import logging
 import sys
-import threading
 from collections.abc import AsyncIterator
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass, fields, is_dataclass
@@ -30,6 +29,7 @@ from mq9.protocol.agent_names import address_of, owner_token
 from sdk.conformance.python_defaults import DEFAULTS
 from sdk.conformance.python_forms import FormPrograms
 from sdk.conformance.replay_scenarios import replay_scenario
+from tests.support.real_time import block_for
 
 OMITTED_IF_EMPTY = (
     "result_object",
@@ -356,7 +356,7 @@ class Runs:
             request["options"],
         )
         if request["call"] == "block":
-            threading.Event().wait(arguments[0])  # the mistake that the suite tests
+            block_for(arguments[0])  # the mistake that the suite tests
             emit(id=name, ok=None)
         elif request["call"] == "branch":
             objects[name] = asyncio.Queue()

@@ -9,6 +9,7 @@ import sys
 from typing import Any
 
 import mq9
+from tests.support.real_time import pause_for
 
 failed_once: set[str] = set()  # the ids of flaky jobs
 
@@ -50,7 +51,7 @@ async def prepare(job: dict[str, Any]) -> str:
     if job.get("flaky") and job["id"] not in failed_once:
         failed_once.add(job["id"])
         raise ValueError("the first try fails")
-    await asyncio.sleep(job.get("step_ms", 0) / 1000)
+    await pause_for(job.get("step_ms", 0) / 1000)
     emit("step_end", name="prepare", id=job["id"])
     return "x" * int(job.get("padding", 0))
 

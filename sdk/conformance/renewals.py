@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from tests.support.issuer import Issuer
+from tests.support.real_time import pause_for
 
 USER = "shop"
 GRANTS = "".join(
@@ -31,7 +32,7 @@ async def renewed_token(issuer: Issuer, path: Path, life_s: float) -> AsyncItera
 
     async def renew() -> None:
         while True:
-            await asyncio.sleep(life_s / 8)
+            await pause_for(life_s / 8)
             replace_file(path, issuer.token(USER, life_s) + "\n")
 
     replace_file(path, issuer.token(USER, life_s))

@@ -7,6 +7,8 @@ import math
 from contextlib import suppress
 from typing import Self
 
+from tests.support.real_time import pause_for
+
 CHUNK_BYTES = 8192
 
 
@@ -71,7 +73,7 @@ class SlowLink:
                 rate = self.up_bytes_per_s if is_up else self.down_bytes_per_s
                 # on a busy machine, the proxy makes up for a short delay
                 due_s = max(due_s, now_s() - 0.1) + len(data) / rate
-                await asyncio.sleep(due_s - now_s())
+                await pause_for(due_s - now_s())
                 if self.up_bytes >= self.up_bytes_max:
                     await asyncio.Event().wait()
                 self.up_bytes += len(data) if is_up else 0

@@ -13,6 +13,7 @@ from mq9.common.config.limits import WAITERS_PER_CONNECTION_MAX
 from sdk.conformance.broker import NO_MESSAGES, ScriptedBroker, scripted_broker
 from sdk.conformance.driver import DEADLINE_S, Driver, DriverError
 from tests.support.nats_server import NatsServer
+from tests.support.real_time import pause_for
 from tests.support.server import ServerProcess
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(90, func_only=True)]
@@ -110,7 +111,7 @@ class SlowBroker:
         return None
 
     async def _reply_late(self, command: str, reply_subject: str, reply: dict[str, Any]) -> None:
-        await asyncio.wait([asyncio.get_running_loop().create_future()], timeout=SLOW_S)
+        await pause_for(SLOW_S)
         self.answered.append(command)
         await self._broker.respond(reply_subject, reply)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import threading
 import time
 import uuid
 from pathlib import Path
@@ -13,6 +12,7 @@ import pytest
 
 import mq9
 from mq9.protocol.agent_names import address_of, hashed_address
+from tests.support.real_time import block_for, pause_for
 from tests.support.server import ServerProcess
 
 pytestmark = pytest.mark.anyio
@@ -69,7 +69,7 @@ async def test_agent_registers_again(server: ServerProcess, name: str) -> None:
         await asyncio.to_thread(server.kill)
         await asyncio.to_thread(server.start)
         while not await _find(client, name):
-            await asyncio.to_thread(threading.Event().wait, POLL_S)
+            await pause_for(POLL_S)
 
 
 async def test_agent_stays_registered_while_another_program_runs_it(
@@ -106,7 +106,7 @@ async def test_agent_stays_online_while_a_function_blocks(
             (first,) = other.agent_discover(name, keywords=True, limit=1)
             latest, end_s = first, time.monotonic() + DEADLINE_S
             while latest["last_seen"] == first["last_seen"] and time.monotonic() < end_s:
-                threading.Event().wait(POLL_S)
+                block_for(POLL_S)
                 (latest,) = other.agent_discover(name, keywords=True, limit=1)
             assert latest["last_seen"] > first["last_seen"]
 

@@ -18,6 +18,7 @@ import mq9
 from mq9.client.replay.classes import UnknownClass
 from mq9.client.replay.stored_errors import restored_error, stored_error
 from mq9.testing import ScriptError, simulate
+from tests.support.real_time import pause_for
 
 pytestmark = pytest.mark.anyio
 Release = Callable[..., list[Any]]
@@ -122,7 +123,7 @@ def test_class_that_a_library_builds_keeps_its_base() -> None:
 @pytest.mark.slow
 async def test_timeout_with_a_cancellation_as_its_cause_replays() -> None:
     async def fetch() -> None:
-        await asyncio.wait_for(asyncio.Event().wait(), 0.001)
+        await asyncio.wait_for(pause_for(3600), 0.001)
 
     async def report(_: str, task: mq9.RunningTask) -> str:
         try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import threading
 
 import pytest
 
@@ -12,6 +11,7 @@ import mq9
 from sdk.conformance.renewals import GRANTS, USER
 from tests.cli.conftest import Cli
 from tests.support.issuer import Issuer
+from tests.support.real_time import block_for
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 
@@ -53,7 +53,7 @@ async def test_token_function_slower_than_the_login(url):
     calls = []
 
     def token():
-        calls.append(threading.Event().wait(2.6))
+        calls.append(block_for(2.6))
         return TOKEN
 
     async with mq9.connect(url, token=token, connect_timeout_s=30) as client:

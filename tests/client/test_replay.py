@@ -27,6 +27,7 @@ from mq9.client.inspection.stacks import awaits_jobs
 from mq9.client.replay.stored_errors import NotStored, restored_error, stored_error
 from mq9.testing import ScriptError, simulate
 from sdk.conformance.stepping import DAY_S, model
+from tests.support.real_time import block_for
 
 pytestmark = pytest.mark.anyio
 
@@ -86,9 +87,7 @@ async def test_other_winner_after_io_pauses_the_task() -> None:
         async def offer(number: int) -> int:
             await task.step("offer", str, number)
             await (
-                asyncio.to_thread(threading.Event().wait, 0.05)
-                if number == winner
-                else asyncio.Event().wait()
+                asyncio.to_thread(block_for, 0.05) if number == winner else asyncio.Event().wait()
             )
             return number
 
@@ -197,7 +196,7 @@ async def test_step_that_timed_out_does_not_run_again() -> None:
 async def test_stop_button_does_not_cut_off_its_function() -> None:
     async def function(_: None, task: mq9.RunningTask) -> None:
         stop = asyncio.create_task(task.wait_for("stop"))
-        await asyncio.to_thread(threading.Event().wait, 0.1)  # such as opening a connection
+        await asyncio.to_thread(block_for, 0.1)  # such as opening a connection
         await task.step("think", model)
         stop.cancel()
 

@@ -7,7 +7,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import make_dataclass
 from itertools import count
-from threading import Event
 from typing import Any
 
 import pytest
@@ -16,6 +15,7 @@ import mq9
 from mq9.testing import After, ScriptError, simulate
 from mq9.testing.simulation import QUIET_S
 from sdk.conformance.stepping import DAY_S
+from tests.support.real_time import block_for, pause_for
 
 pytestmark = pytest.mark.anyio
 
@@ -211,7 +211,7 @@ async def test_timeout_around_a_wait_outlasts_its_run(
 async def test_stalled_simulation_skips_no_timeout() -> None:
     async def function(_: None, task: mq9.RunningTask) -> None:
         # This blocks the event loop after the wait has begun, and before the run suspends.
-        asyncio.get_running_loop().call_later(0.01, Event().wait, 2 * QUIET_S)
+        asyncio.get_running_loop().call_later(0.01, block_for, 2 * QUIET_S)
         await in_set(task.call("paid", "", name="paid"), 3600)
 
     outcome = await simulate(function, subtasks={"paid": After(DAY_S, True)})
@@ -255,9 +255,7 @@ async def test_question_and_its_rival_do_not_block_each_other(
             )
         while rival != "subtask" and not stop.done():
             await (
-                task.step("work", asyncio.sleep, 0.01)
-                if rival == "steps"
-                else task.sleep("tick", 0.02)
+                task.step("work", pause_for, 0.01) if rival == "steps" else task.sleep("tick", 0.02)
             )
         return stop.done()
 

@@ -22,6 +22,7 @@ from mq9.client.replay.machine import Replay
 from mq9.testing import After, ScriptError, simulate
 from mq9.testing.simulation import Simulation
 from sdk.conformance.stepping import DAY_S, until
+from tests.support.real_time import block_for
 
 pytestmark = pytest.mark.anyio
 
@@ -557,7 +558,7 @@ async def test_frozen_worker_does_not_give_up_on_a_call():
         loop, is_ready, bank = asyncio.get_running_loop(), asyncio.Event(), Bank()
 
         def freeze():
-            threading.Event().wait(1.2)  # longer than a replay waits for a call
+            block_for(1.2)  # longer than a replay waits for a call
             loop.call_later(0.2, is_ready.set)
 
         async def late_branch():

@@ -12,6 +12,7 @@ from nats import errors
 from nats.aio.client import Client
 
 from tests.meta.cluster import until
+from tests.support.real_time import pause_for
 
 DEADLINE_S: Final = 60.0  # only a failing test reaches it
 PAUSE_S: Final = 0.1  # between two messages, and before a retry
@@ -31,7 +32,7 @@ def is_connection_loss(failure: Exception) -> bool:
 
 
 async def pause() -> None:
-    await asyncio.wait([asyncio.get_running_loop().create_future()], timeout=PAUSE_S)
+    await pause_for(PAUSE_S)
 
 
 class Application:

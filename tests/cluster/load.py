@@ -29,6 +29,7 @@ from tests.chaos.result import Result, report
 from tests.chaos.scenario import PATIENCE_S, Scenario
 from tests.cluster.processes import Cluster
 from tests.support.raw import RawClient
+from tests.support.real_time import pause_for
 from tests.support.server import ServerProcess
 
 DIAL_S: Final = 2.0
@@ -261,4 +262,4 @@ class Load(Scenario):
 
 async def pause(seconds: float) -> None:
     """Let the load continue for this time while a fault lasts."""
-    await asyncio.wait([asyncio.get_running_loop().create_future()], timeout=seconds)
+    await pause_for(seconds)

@@ -8,6 +8,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Self
 
+from tests.support.real_time import pause_for
+
 HOST = "127.0.0.1"
 
 
@@ -58,7 +60,7 @@ class Relays:
         writer.write(b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n")
 
     async def _relay(self, target_port: int, round_trip_s: float, reader, writer) -> None:
-        await asyncio.sleep(round_trip_s)
+        await pause_for(round_trip_s)
         from_target, to_target = await asyncio.open_connection(HOST, target_port)
         self._writers.append(to_target)
         await asyncio.gather(
@@ -74,7 +76,7 @@ class Relays:
         with suppress(OSError):
             while data := await reader.read(65536):
                 self._loop.call_later(delay_s, deliver, data)
-        await asyncio.sleep(delay_s)
+        await pause_for(delay_s)
         writer.close()
 
     async def _close(self) -> None:

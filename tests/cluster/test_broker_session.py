@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import shutil
 import signal
-import threading
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -23,6 +22,7 @@ from mq9.errors import Mq9Error
 from mq9.v1 import meta_pb2 as meta
 from tests.meta.cluster import MetaCluster, until
 from tests.support.certificates import Authority
+from tests.support.real_time import block_for
 
 pytestmark = pytest.mark.anyio
 
@@ -200,7 +200,7 @@ async def test_event_loop_that_hangs_loses_its_lease(brief: MetaCluster, tmp_pat
         await broker.start_with_settings()
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(heartbeats, "BLOCKED_S_MAX", 0.2)
-            threading.Event().wait(2.5 * SHORT_TIMES["lease_s"])
+            block_for(2.5 * SHORT_TIMES["lease_s"])
             assert not broker.lease_holds()
         await broker.wait_for_lease(holds=True)
     finally:

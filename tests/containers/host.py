@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, TypeVar
+
+from tests.support.real_time import block_for
 
 ROOT: Final = Path(__file__).parents[2]
 SCRIPTS: Final = Path(__file__).parent / "machine"
@@ -28,7 +29,7 @@ def until(what: str, find: Callable[[], Found | None], timeout_s: float = COMMAN
     end_s = time.monotonic() + timeout_s
     while not (found := find()):
         assert time.monotonic() < end_s, f"not within {timeout_s:.0f} s: {what}"
-        threading.Event().wait(POLL_S)
+        block_for(POLL_S)
     return found
 
 

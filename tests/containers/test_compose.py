@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import threading
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -23,6 +22,7 @@ from tests.containers.results import (
     verdict,
 )
 from tests.deploy.composition import services
+from tests.support.real_time import block_for
 
 PROJECT = "mq9-containers"
 BROKERS = ("broker1", "broker2", "broker3")
@@ -102,7 +102,7 @@ def empty(shared: Project) -> Iterator[Project]:
 
 def _percent(host: Host, seconds: float) -> float:
     begin_s, used_s = time.monotonic(), host.processor_s()
-    threading.Event().wait(seconds)
+    block_for(seconds)
     return 100 * (host.processor_s() - used_s) / (time.monotonic() - begin_s)
 
 

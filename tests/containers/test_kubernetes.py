@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import zlib
 from collections.abc import Iterator
 from typing import Any
@@ -29,6 +28,7 @@ from tests.containers.results import (
     Results,
     verdict,
 )
+from tests.support.real_time import block_for
 
 VALUES = {"broker": PROTOCOLS}
 TICKS_PER_S = 100  # in /proc
@@ -83,9 +83,9 @@ def _times_s(release: Release, pod: str) -> tuple[float, float]:
 
 def test_idle_pods_stay_ready(release: Release, results: Results) -> None:
     """It is the first scenario, so the cluster is empty. The figure includes the replies to the probes."""
-    threading.Event().wait(IDLE_S / 3)  # the start has ended
+    block_for(IDLE_S / 3)  # the start has ended
     before = {pod: _times_s(release, pod) for pod in (*BROKERS, *META)}
-    threading.Event().wait(IDLE_S)
+    block_for(IDLE_S)
     percents = []
     for pod, (used_s, begin_s) in before.items():
         total_s, end_s = _times_s(release, pod)

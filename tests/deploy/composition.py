@@ -12,7 +12,6 @@ import os
 import re
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -22,6 +21,7 @@ import yaml
 
 from tests.support.certificates import Authority, SecretVolume
 from tests.support.process import Process
+from tests.support.real_time import block_for
 
 ROOT: Final = Path(__file__).parents[2]
 COMPOSE: Final = ROOT / "docker-compose.yml"
@@ -180,7 +180,7 @@ class Composition:
         unhealthy = list(names)
         while unhealthy := [name for name in unhealthy if not self.is_healthy(name)]:
             assert time.monotonic() < end_s, f"not healthy: {unhealthy}"
-            threading.Event().wait(POLL_S)
+            block_for(POLL_S)
 
     def close(self) -> dict[str, int]:
         """Stop the running processes, brokers first, and return their exit codes."""

@@ -9,7 +9,6 @@ import json
 import os
 import shutil
 import subprocess
-import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,6 +19,7 @@ import pytest
 from tests.deploy.rendering import BUILDS_TOOLS, Manifest, rendered
 from tests.support.ports import free_ports
 from tests.support.process import Process
+from tests.support.real_time import block_for
 
 PROGRAMS = ("etcd", "kube-apiserver", "kubectl", "openssl")
 MISSING = [name for name in PROGRAMS if shutil.which(name) is None]
@@ -162,7 +162,7 @@ def api_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
             assert all(process.running for process in processes), (
                 processes[0].log + processes[1].log
             )
-            threading.Event().wait(POLL_S)
+            block_for(POLL_S)
         yield server
     finally:
         for process in reversed(processes):

@@ -6,7 +6,6 @@ import secrets
 import socket
 import subprocess
 import sys
-import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator
@@ -30,6 +29,7 @@ from mq9.integrations.celery.router import Binding
 from mq9.integrations.celery.scheduled import delayed_tasks
 from mq9.integrations.celery.target import read_target
 from tests.support.certificates import Authority
+from tests.support.real_time import block_for
 from tests.support.server import ServerProcess
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ def until(condition: Callable[[], object]) -> None:
     end_s = time.monotonic() + WAIT_S
     while not condition():
         assert time.monotonic() < end_s
-        threading.Event().wait(0.005)  # the background thread and the broker report no such event
+        block_for(0.005)  # the background thread and the broker report no such event
 
 
 def disconnect(link: Any) -> None:

@@ -32,6 +32,7 @@ from mq9.meta.client import Access, MetaClient
 from mq9.v1 import meta_pb2 as meta
 from tests.support.ports import free_ports
 from tests.support.process import Process
+from tests.support.real_time import pause_for
 from tests.support.server import environment
 from tests.support.tracebacks import check_no_traceback
 
@@ -71,13 +72,12 @@ async def until(
 ) -> T:
     """Call `probe` until it returns a result, and return that. After the deadline, the test fails and names
     `what`. An expensive probe needs a longer `pause_s` between two calls."""
-    idle = asyncio.get_running_loop().create_future()
     end_s = time.monotonic() + deadline_s
     while time.monotonic() < end_s:
         result = await probe()
         if result is not None and result is not False:
             return result
-        await asyncio.wait({idle}, timeout=pause_s)
+        await pause_for(pause_s)
     raise AssertionError(f"after {deadline_s:.0f} s there is still no result for: {what}")
 
 

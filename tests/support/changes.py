@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import subprocess
 from collections.abc import Iterable
@@ -21,10 +22,37 @@ _IMPORT: Final = re.compile(r"from ([\w.]+) import (\([^)]*|.*)")
 def changed_files(root: Path, base: str) -> list[str]:
     """The files that differ from the newest commit that HEAD and `base` have in common, also those that git does not track."""
     changed = _git(root, "diff", "-z", "--name-only", "--no-renames", "--merge-base", base, "--")
-    return changed + _git(root, "ls-files", "-z", "--others", "--exclude-standard")
+    return _names(changed + _git(root, "ls-files", "-z", "--others", "--exclude-standard"))
 
 
-def _git(root: Path, *arguments: str) -> list[str]:
+def edited_tests(root: Path, base: str) -> dict[str, set[str]]:
+    """The functions of each changed file of tests that are new, or whose code has changed."""
+    files = [file for file in changed_files(root, base) if _is_test(file)]
+    (commit,) = _git(root, "merge-base", base, "HEAD").split()
+    known = _names(_git(root, "ls-tree", "-z", "-r", "--name-only", commit))
+    edited = {}
+    for file in files:
+        old = _git(root, "show", f"{commit}:{file}") if file in known else ""
+        new = (root / file).read_text() if (root / file).exists() else ""
+        if names := {name for name, _ in _functions(new) - _functions(old)}:
+            edited[file] = names
+    return edited
+
+
+def _functions(source: str) -> set[tuple[str, str]]:
+    """The name and the code of each function, without its layout and its comments."""
+    return {
+        (node.name, ast.dump(node))
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+    }
+
+
+def _names(output: str) -> list[str]:
+    return output.split("\0")[:-1]
+
+
+def _git(root: Path, *arguments: str) -> str:
     done = subprocess.run(
         ["git", *arguments], cwd=root, capture_output=True, text=True, check=False
     )
@@ -33,7 +61,7 @@ def _git(root: Path, *arguments: str) -> list[str]:
         raise pytest.UsageError(
             f"git cannot list the changes; name another branch or commit with BASE=...: {reason}"
         )
-    return done.stdout.split("\0")[:-1]
+    return done.stdout
 
 
 class Change:

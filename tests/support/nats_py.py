@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from typing import Any
 
 from nats.aio.client import Client
 from nats.errors import Error
+
+from tests.support.real_time import pause_for
 
 
 async def wait_until_processed(client: Client) -> None:
@@ -35,4 +36,4 @@ async def succeed(
             result = {"error": "no reply"}
         if not result["error"]:
             return result
-        await asyncio.wait([asyncio.get_running_loop().create_future()], timeout=0.05)
+        await pause_for(0.05)

@@ -4,25 +4,19 @@ from __future__ import annotations
 
 import ast
 
+import pytest
+
+from tests.tidy.sleeps import sleeps
 from tests.tidy.sources import Function, Source, imports, python
 
 NAME_LENGTH_MAX = 60
-SLEEPS_OF_TASKS = ("task.sleep", "run.sleep", "branch.sleep")
+PERMITTED_SLEEPS = "tests/support/real_time.py"
 
 
 def _tests() -> list[Source]:
     return [
         source for source in python("tests", "sdk") if not source.path.startswith("tests/tidy/")
     ]
-
-
-# These wait for nothing. Their sleeps are the time that they simulate.
-SIMULATE_TIME = (
-    "tests/cluster/relays.py",  # the latency of a link
-    "sdk/conformance/slow_link.py",  # its bandwidth
-    "sdk/conformance/python_relay.py",  # the work of a step
-    "sdk/conformance/renewals.py",  # the schedule of a token issuer
-)
 
 
 def _calls() -> list[tuple[str, str]]:
@@ -54,10 +48,49 @@ def test_no_mocks() -> None:
 
 
 def test_no_sleeping() -> None:
-    """A test waits for an event with a deadline, or controls the clock. A sleep is too short or too long. A task can sleep."""
-    sleeps = [(where, call) for where, call in _calls() if call.split(".")[-1] == "sleep"]
-    of_tests = [where for where, call in sleeps if call not in SLEEPS_OF_TASKS]
-    assert not [where for where in of_tests if where.partition(":")[0] not in SIMULATE_TIME]
+    """A test waits for an event with a deadline, or controls the clock. See PERMITTED_SLEEPS."""
+    assert not [
+        f"{source.path}:{line}"
+        for source in _tests()
+        if source.path != PERMITTED_SLEEPS
+        for line in sleeps(source.nodes)
+    ]
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "time.sleep(1)",
+        "from time import sleep as nap",
+        "task.step('work', asyncio.sleep, 1)",
+        "threading.Event().wait(1.2)",
+        "Queue().get(timeout=1)",
+        "asyncio.to_thread(Event().wait, 1)",
+        "select.select([], [], [], 1)",
+        "asyncio.wait_for(asyncio.Event().wait(), 1)",
+        "asyncio.wait([loop.create_future()], timeout=1)",
+        "async with asyncio.timeout(1): await asyncio.Future()",
+        "with anyio.move_on_after(1): await anyio.Event().wait()",
+        "def test():\n never = Event()\n never.wait(1)",
+        "def test():\n idle = loop.create_future()\n asyncio.wait({idle}, timeout=1)",
+    ],
+)
+def test_sleep_is_found(code: str) -> None:
+    assert sleeps(tuple(ast.walk(ast.parse(code))))
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "task.sleep('night', 1)",
+        "asyncio.Event().wait()",
+        "select.select([pipe], [], [], 1)",
+        "asyncio.wait([running], timeout=1)",
+        "def test():\n done = Event()\n start(done.set)\n done.wait(1)",
+    ],
+)
+def test_wait_is_no_sleep(code: str) -> None:
+    assert not sleeps(tuple(ast.walk(ast.parse(code))))
 
 
 def test_no_patching() -> None:
