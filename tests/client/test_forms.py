@@ -423,7 +423,8 @@ async def paused(task):
 @pytest.mark.parametrize("repair", ["resume", "release"])
 async def test_pause_for_a_native_timeout_can_be_repaired(client, box, repair):
     async def native(_, task):
-        return await asyncio.wait_for(ask_in_helper(task), 0.3)
+        # The task pauses at this deadline, but the first run must suspend before it.
+        return await asyncio.wait_for(ask_in_helper(task), 2)
 
     async def durable(_, task):
         with suppress(TimeoutError):

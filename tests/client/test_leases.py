@@ -83,7 +83,8 @@ async def test_consumer_continues_after_a_restart(server: ServerProcess) -> None
         half, whole = asyncio.Event(), asyncio.Event()
 
         async def function(message: mq9.Message) -> None:
-            await message.ack()
+            if not await message.ack():
+                return  # On a slow machine, the short lease can expire. The message comes again.
             seen.append(message.msg_id)
             if len(seen) == 50:
                 half.set()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import tracemalloc
 
 import pytest
@@ -179,9 +180,11 @@ def test_announced_payload_allocates_no_memory() -> None:
     tracemalloc.start()
     for parser in parsers:
         assert list(parser.feed(b"PUB a 8388608\r\nx")) == []
-    used, _ = tracemalloc.get_traced_memory()
+    # Threads of other tests allocate memory too.
+    of_parser = tracemalloc.Filter(True, inspect.getfile(Parser))
+    traces = tracemalloc.take_snapshot().filter_traces([of_parser]).traces
     tracemalloc.stop()
-    assert used < 50 * 2000
+    assert 0 < sum(trace.size for trace in traces) < 50 * 2000
 
 
 def test_payload_sent_byte_by_byte_takes_linear_time() -> None:

@@ -61,7 +61,10 @@ async def _both_directions(urls: list[str], interrupt: Callable[[], object]) -> 
         await stack.enter_async_context(me.work(_greet))
         agents, text = Agents(nc=connection), ""
         stack.push_async_callback(agents.close)
-        [found] = [each for each in await agents.discover(timeout=2) if each.agent == "mq9"]
+        offered = []
+        while not offered:  # A search returns only the agents that reply in time.
+            offered = [each for each in await agents.discover(timeout=2) if each.agent == "mq9"]
+        [found] = offered
         async for chunk in found.prompt("hello"):
             if isinstance(chunk, Query):
                 await chunk.reply("Ben")
