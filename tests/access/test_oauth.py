@@ -281,7 +281,7 @@ async def test_remembered_token_expires(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.fuzz
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(
     data=st.binary()
     | st.from_type(dict[str, int | str | list[str]]).map(lambda value: json.dumps(value).encode())

@@ -22,12 +22,21 @@ def seeds(fast: int, *, slow: int = 0, long: int = 0) -> list[object]:
     return [pytest.param(seed, marks=mark) for seed, mark in enumerate(marks)]
 
 
-def machine_test(machine: type[RuleBasedStateMachine], steps: int) -> Callable[[int], None]:
-    """The test of a state machine. MQ9_TEST_EXAMPLES sets the number of examples in `make long`."""
+def machine_test(
+    machine: type[RuleBasedStateMachine], steps: int, fast: int = 20
+) -> Callable[[int], None]:
+    """The test of a state machine, with `fast` examples in `make test`.
+
+    They should need at most 2 s of CPU, so that a busy machine that is ten times slower keeps the
+    time limit of a test. MQ9_TEST_EXAMPLES sets the number of examples in `make long`.
+    """
 
     @pytest.mark.parametrize(
         "examples",
-        [20, pytest.param(int(os.environ.get("MQ9_TEST_EXAMPLES", "200")), marks=pytest.mark.long)],
+        [
+            fast,
+            pytest.param(int(os.environ.get("MQ9_TEST_EXAMPLES", "200")), marks=pytest.mark.long),
+        ],
     )
     def test(examples: int) -> None:
         run_state_machine_as_test(

@@ -5,4 +5,4 @@ from __future__ import annotations
 from tests.fuzz.seeds import machine_test
 from tests.mailbox.mailbox_machine import MailboxMachine
 
-test_mailbox_behaves_like_the_oracle = machine_test(MailboxMachine, steps=40)
+test_mailbox_behaves_like_the_oracle = machine_test(MailboxMachine, steps=40, fast=10)

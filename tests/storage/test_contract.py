@@ -207,7 +207,12 @@ changes = st.lists(
 
 
 @pytest.mark.slow
-@hypothesis.settings(suppress_health_check=[hypothesis.HealthCheck.function_scoped_fixture])
+@hypothesis.settings(
+    suppress_health_check=[
+        hypothesis.HealthCheck.function_scoped_fixture,
+        hypothesis.HealthCheck.too_slow,
+    ]
+)
 @hypothesis.given(
     batches=st.lists(changes, max_size=5),
     start=st.binary(max_size=3),
