@@ -10,7 +10,10 @@ from tests.tidy.sleeps import sleeps
 from tests.tidy.sources import Function, Source, imports, python
 
 NAME_LENGTH_MAX = 60
-PERMITTED_SLEEPS = "tests/support/real_time.py"
+PERMITTED_SLEEPS = (
+    "tests/support/real_time.py",
+    "sdk/conformance/replay/interpreter.py",  # a program that imports nothing but mq9
+)
 
 
 def _tests() -> list[Source]:
@@ -52,7 +55,7 @@ def test_no_sleeping() -> None:
     assert not [
         f"{source.path}:{line}"
         for source in _tests()
-        if source.path != PERMITTED_SLEEPS
+        if source.path not in PERMITTED_SLEEPS
         for line in sleeps(source.nodes)
     ]
 

@@ -12,14 +12,14 @@ import json
 import logging
 import random
 import sys
+import threading
 from collections import Counter, defaultdict
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any, Final
 
 import mq9
-from tests.support.real_time import block_for, pause_for
 
 Node = dict[str, Any]
 
@@ -60,8 +60,15 @@ class Item:
         return self._rank  # its place in a set
 
 
+async def latency(seconds: float) -> None:
+    """Injected to vary the order of events. Nothing relies on its length."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await asyncio.Future()
+
+
 async def jitter() -> None:
-    await pause_for(random.choice((0, random.random() * JITTER_S)))
+    await latency(random.choice((0, random.random() * JITTER_S)))
 
 
 def step_function(name: str) -> Callable[..., Any]:
@@ -405,7 +412,7 @@ class Run:
     def _run_in_thread(self, node: Node, task: Any) -> None:
         first, *others = node.get("children", [None])
         if first is None:
-            block_for(random.random() * JITTER_S if node["first_io"] else 0)
+            threading.Event().wait(random.random() * JITTER_S if node["first_io"] else 0)
             for call in self._released(node):
                 with self._observing(call) as results:
                     results.append(self._begin(call, task))

@@ -12,11 +12,10 @@ from typing import Any, Final, NamedTuple
 
 import mq9
 from sdk.conformance.replay.contract_programs import generate_in_contract
-from sdk.conformance.replay.interpreter import jitter
+from sdk.conformance.replay.interpreter import jitter, latency
 from sdk.conformance.replay.oracle import Runs, faults, read_runs
 from sdk.conformance.replay.programs import Node, generate, may_pause, nodes
 from sdk.conformance.replay.starvation import Starvation
-from tests.support.real_time import pause_for
 
 LANES: Final = 32  # programs at the same time, because each one mostly waits
 DEADLINE_S: Final = 60  # of one run, and of the wait for the next one
@@ -139,7 +138,7 @@ async def _feed(
 async def _signal(task: mq9.Task, program: Node) -> None:
     for node in nodes(program["root"]):
         if node["kind"] in ("signal", "poll"):
-            await pause_for(random.random() * POLL_S / 2)
+            await latency(random.random() * POLL_S / 2)
             await task.signal(node["name"], random.random())
 
 
