@@ -256,6 +256,7 @@ class Api:
             request.node, request.incarnation, self._clock.monotonic_s(), request.lease_ms / 1000
         )
         self._sessions.balancer.cuts.on_heartbeat(request)
+        self._sessions.balancer.health.on_heartbeat(request)
         self._sessions.balancer.rebuilds.on_heartbeat(request)
         if request.node not in brokers:
             # The broker was removed, or this node has not applied its registration yet.
@@ -415,6 +416,7 @@ class Api:
             reply.heard.extend(self.heartbeats.values())
             reply.jobs.extend(self._sessions.balancer.jobs.current)
             reply.missing_brokers.extend(self._sessions.balancer.rebuilds.reports)
+            reply.slow_brokers.extend(self._sessions.balancer.slow_brokers)
             wrong = self._time.wrong_clocks()
             reply.wrong_clocks.extend(
                 meta.WrongClock(node=name, error_ms=error_ms) for name, error_ms in wrong.items()
@@ -500,6 +502,8 @@ class Api:
                     time_ms=times.broker_ms,
                     real_ms=times.real_ms,
                     cut_from=balancer.cuts.of(request.node),
+                    slow_brokers=balancer.slow_brokers,
+                    wants_probes=balancer.health.wants_probes,
                     wants_census=balancer.rebuilds.wants_census,
                     has_no_plan=balancer.on_heartbeat(request, self._clock.monotonic_s()),
                 )

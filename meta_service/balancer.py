@@ -10,8 +10,8 @@ A shard gets another leader in one of two ways:
 - An *imposed* transfer is a command of the meta leader, of which the old leader learns afterwards.
 
 A change for balance alone is a hand-over, or waits. Some changes are *required*, because the leader
-is drained, removed, or cut from other brokers. If the leader cannot hand such a shard over, or does
-not do so in time, the caller imposes the transfer.
+is drained, removed, slow, or cut from other brokers. If the leader cannot hand such a shard over,
+or does not do so in time, the caller imposes the transfer.
 
 A broker *keeps* a slot that it does not want to hand over, such as one with memory mailboxes.
 
@@ -30,6 +30,7 @@ from typing import Final
 
 from meta_service.change import View
 from meta_service.cuts import Cuts
+from meta_service.health import Health
 from meta_service.jobs import Jobs
 from meta_service.replica_rebuilds import ReplicaRebuilds
 from meta_service.shapes import reshapes
@@ -91,6 +92,8 @@ class Balancer:
     kept_changes: int = 0
     jobs: Jobs = field(default_factory=Jobs)
     cuts: Cuts = field(default_factory=Cuts)
+    health: Health = field(default_factory=Health)
+    slow_brokers: list[meta.SlowBroker] = field(default_factory=list)  # for brokers and operators
     rebuilds: ReplicaRebuilds = field(default_factory=ReplicaRebuilds)
     _members: dict[str, _Member] = field(default_factory=dict)
     # The brokers that are about to ask for their work, and until when this is assumed.
@@ -315,16 +318,17 @@ class Balancer:
                 was_stable = now_s - member.since_s >= STABLE_S
                 restarts = 1 if was_stable else member.restarts + 1
                 member = self._members[name] = _Member(broker.incarnation, now_s, now_s, restarts)
-            is_in_sync = (
-                name not in lagging and broker.state == meta.ALIVE and not self.cuts.of(name)
-            )
+            is_in_sync = name not in lagging and broker.state == meta.ALIVE and self._is_well(name)
             member.in_sync_since_s = min(member.in_sync_since_s, now_s) if is_in_sync else math.inf
         for name in self._members.keys() - view.brokers.keys():
             del self._members[name]
 
+    def _is_well(self, name: str) -> bool:
+        return not self.cuts.of(name) and name not in self.health.slow
+
     def _is_ready(self, name: str, now_s: float) -> bool:
         """Whether a broker may get shards."""
-        if self.cuts.of(name):
+        if not self._is_well(name):
             return False
         if now_s < self._requested_until_s:
             return True
@@ -345,7 +349,11 @@ class Balancer:
         fixed = self._fixed(shards)
         movable = [each for each in shards if each.slot not in fixed]
         # Full leaders reject messages, so relieving them comes before balance.
-        relieved = [(each, to) for each in movable if (to := _leader_with_space(view, each, full))]
+        relieved = [
+            (each, to)
+            for each in movable
+            if (to := _leader_with_space(view, each, full, slow=self.health.slow))
+        ]
         if relieved:
             return relieved
         if follows_plan(view.config):
@@ -404,7 +412,7 @@ def _planned_leader(view: View, plan: ShardPlan, shard: meta.Slot, full: Contain
     return to if to and can_take_replicas(view, [to], full) else ""
 
 
-def _leader_with_space(view: View, shard: meta.Slot, full: set[str]) -> str:
+def _leader_with_space(view: View, shard: meta.Slot, full: set[str], slow: Container[str]) -> str:
     """If the leader is full, return a replica under which the shard would accept messages again."""
     if shard.primary not in full:
         return ""
@@ -414,6 +422,6 @@ def _leader_with_space(view: View, shard: meta.Slot, full: set[str]) -> str:
     if len(with_space) < view.config.min_in_sync:
         return ""
     for name in with_space:
-        if view.is_serving(name) and not view.brokers[name].drain:
+        if view.is_serving(name) and not view.brokers[name].drain and name not in slow:
             return name
     return ""

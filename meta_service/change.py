@@ -51,6 +51,15 @@ class View:
         """Whether the broker is known and not fenced."""
         return broker in self.brokers and self.brokers[broker].state != meta.FENCED
 
+    def has_session(self, broker: str, incarnation: int) -> bool:
+        """Whether this incarnation of the broker is the one that serves."""
+        return self.is_serving(broker) and self.brokers[broker].incarnation == incarnation
+
+    def can_stay_leader(self, shard: meta.Slot, broker: str) -> bool:
+        """Whether a replica serves, and is neither being removed nor drained."""
+        is_leaving = broker in shard.removing or self.brokers[broker].drain
+        return not is_leaving and self.is_serving(broker)
+
 
 class RuleBroken(Exception):
     """A faulty rule would break an invariant. The state machine logs this, and changes nothing."""

@@ -35,7 +35,7 @@ class Cuts:
         self._heartbeats = {
             name: heartbeat
             for name, heartbeat in self._heartbeats.items()
-            if _is_of_present_session(heartbeat, view)
+            if view.has_session(name, heartbeat.incarnation)
         }
         cuts = self._find_cuts(view)
         if cuts == self._cuts:
@@ -74,7 +74,7 @@ class Cuts:
 
         def missing_links(name: str) -> set[str]:
             heartbeat = self._heartbeats.get(name)
-            if heartbeat is None or not _is_of_present_session(heartbeat, view):
+            if heartbeat is None or not view.has_session(name, heartbeat.incarnation):
                 return set() if name in in_use else leaders
             unproven = leaders.intersection(heartbeat.unlinked_brokers)
             return unproven.intersection(heartbeat.lost_brokers) if name in in_use else unproven
@@ -117,19 +117,9 @@ class Cuts:
             ranked = [
                 (len(self.of(name)), name in cut_from_leader, name)
                 for name in shard.isr
-                if _can_stay_leader(view, shard, name) and len(self.of(name)) < len(cut_from_leader)
+                if view.can_stay_leader(shard, name) and len(self.of(name)) < len(cut_from_leader)
             ]
             if ranked:
                 _, _, successor = min(ranked)
                 found.append((shard, successor))
         return found
-
-
-def _can_stay_leader(view: View, shard: meta.Slot, name: str) -> bool:
-    """Whether a replica serves, and is neither being removed nor drained."""
-    return name not in shard.removing and not view.brokers[name].drain and view.is_serving(name)
-
-
-def _is_of_present_session(heartbeat: meta.HeartbeatRequest, view: View) -> bool:
-    name = heartbeat.node
-    return view.is_serving(name) and view.brokers[name].incarnation == heartbeat.incarnation

@@ -1,10 +1,10 @@
 """The periodic work of the meta leader, which no request triggers.
 
-Several times a second, the leader ends expired sessions, demotes suspected brokers, ends an
-upgrade, and brings the shards closer to their planned places. The decisions are pure logic in
-sessions.py, upgrades.py, controller.py and balancer.py. This module calls them, and proposes their
-commands. It never waits for a result: a command that was lost or came too late is planned again
-from the next view.
+Several times a second, the leader ends expired sessions, demotes suspected brokers, relieves slow
+ones, ends an upgrade, and brings the shards closer to their planned places. The decisions are pure
+logic in sessions.py, health.py, standby.py, upgrades.py, controller.py and balancer.py. This module
+calls them, and proposes their commands. It never waits for a result: a command that was lost or
+came too late is planned again from the next view.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from meta_service.engine import Engine
 from meta_service.jobs import Situation
 from meta_service.late_splits import LateSplits
 from meta_service.sessions import Sessions
+from meta_service.standby import Standby
 from meta_service.targets import PlanCache
 from meta_service.upgrades import plan_raise
 from meta_service.watch_cache import WatchCache
@@ -36,6 +37,7 @@ from mq9.v1 import raft_pb2 as pb
 log = logging.getLogger(__name__)
 
 INTERVAL_S_MAX: Final = 0.2
+_UNREACHABLE: Final = "other brokers lost the connection to it"
 PROPOSALS_PER_ROUND_MAX: Final = 64
 
 
@@ -48,6 +50,7 @@ class Planner:
     def __init__(self, balancer: Balancer) -> None:
         self.balancer = balancer
         self.targets = PlanCache()
+        self.hung_leaders: list[meta.Broker] = []  # The caller demotes them.
         self._plan = ShardPlan()
         self._late_splits = LateSplits(self._plan)
         # The revision and `kept_changes` for which the controller has found nothing to do.
@@ -73,8 +76,10 @@ class Planner:
         commands = self._delegate_transfers(planned, view, now_s)
 
         have_cuts_changed = balancer.cuts.update(view, now_s)
-        has_changed = have_cuts_changed or must_plan
         commands += self._leave_cuts(view, now_s)
+        slow_before = [each.node for each in balancer.slow_brokers]
+        commands += self._relieve_slow_brokers(view, now_s)
+        has_changed = have_cuts_changed or must_plan or slow_before != list(balancer.health.slow)
         transfers = balancer.update(view, self._plan, now_s, has_changed=has_changed)
         commands += [pb.MetaCommand(transfer=transfer) for transfer in transfers]
 
@@ -86,6 +91,7 @@ class Planner:
                 full=balancer.full_brokers(),
                 unlinked=self.targets.unlinked,
                 replacements=balancer.rebuilds.replacements,
+                slow_brokers=balancer.slow_brokers,
             )
             balancer.jobs.update(situation, now_s)
         return commands[:PROPOSALS_PER_ROUND_MAX]
@@ -128,11 +134,37 @@ class Planner:
         for shard, to in cuts.hand_overs(view):
             is_planned = self.balancer.hand_over(shard, to, now_s)
             if not is_planned and cuts.is_lasting(now_s):
-                transfer = meta.TransferPrimary(
-                    slot=shard.slot, epoch=shard.epoch, ver=shard.ver, to=to
-                )
-                imposed.append(pb.MetaCommand(transfer=transfer))
+                imposed.append(_transfer(shard, to))
         return imposed
+
+    def _relieve_slow_brokers(self, view: View, now_s: float) -> list[pb.MetaCommand]:
+        """Publish the verdicts on slow brokers, and plan hand-overs of their shards.
+
+        Returns the transfers to impose, where the old leader does not help and is very slow. A
+        short delay is not worth the memory mailboxes and leases that such a transfer costs.
+        """
+        balancer, slow = self.balancer, self.balancer.health.slow
+        if not slow:
+            balancer.slow_brokers, self.hung_leaders = [], []
+            return []
+        unfit = balancer.full_brokers().union(filter(balancer.cuts.of, view.brokers))
+        standby = Standby(view, balancer.health, unfit)
+        balancer.slow_brokers = standby.verdicts(self._plan)
+        self.hung_leaders = standby.hung_leaders()
+        imposed = []
+        for shard, to in standby.hand_overs():
+            condition = slow[shard.primary]
+            if condition.is_hung:
+                continue  # It is demoted.
+            is_planned = balancer.hand_over(shard, to, now_s)
+            if not is_planned and condition.is_severe:
+                imposed.append(_transfer(shard, to))
+        return imposed
+
+
+def _transfer(shard: meta.Slot, to: str) -> pb.MetaCommand:
+    transfer = meta.TransferPrimary(slot=shard.slot, epoch=shard.epoch, ver=shard.ver, to=to)
+    return pb.MetaCommand(transfer=transfer)
 
 
 class LeaderDuties:
@@ -187,14 +219,11 @@ class LeaderDuties:
             )
         counted = [broker for broker in brokers if broker.id in self._cache.data_brokers]
         for broker, hold_ms in self._sessions.suspected(counted, now_s):
-            self._demote(broker, hold_ms)
+            self._demote(broker, hold_ms, _UNREACHABLE)
+        self._sessions.balancer.health.update(self._cache.view, now_s)
 
-    def _demote(self, broker: meta.Broker, hold_ms: int) -> None:
-        log.warning(
-            "demoting %s: other brokers lost the connection to it; deliveries wait %d ms",
-            broker.id,
-            hold_ms,
-        )
+    def _demote(self, broker: meta.Broker, hold_ms: int, reason: str) -> None:
+        log.warning("demoting %s: %s; deliveries wait %d ms", broker.id, reason, hold_ms)
         self._propose(
             pb.MetaCommand(
                 depose=pb.Depose(node=broker.id, incarnation=broker.incarnation, hold_ms=hold_ms)
@@ -238,7 +267,9 @@ class LeaderDuties:
         for command in self._planner.plan_round(view, rev, now_s):
             self._propose(command)
         for broker in self._sessions.balancer.cuts.stranded(view):
-            self._demote(broker, self._sessions.hold_ms(broker.id, now_s))
+            self._demote(broker, self._sessions.hold_ms(broker.id, now_s), _UNREACHABLE)
+        for broker in self._planner.hung_leaders:
+            self._demote(broker, self._sessions.hold_ms(broker.id, now_s), "its disk hangs")
 
     async def _compute(self, view: View, group: TaskGroup) -> None:
         """Compute the shard plan in another thread, and then act on it.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Container
+from collections.abc import Container, Sequence
 from typing import Final
 
 import anyio
@@ -22,6 +22,7 @@ from meta_service.watch_cache import WatchCache
 from mq9.common.base.clock import Clock
 from mq9.errors import Mq9Error
 from mq9.meta.data_brokers import planned_places
+from mq9.meta.slow_brokers import lagging_replicas
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 
@@ -31,11 +32,15 @@ INTERVAL_S: Final = 0.5
 
 
 def next_step(
-    view: View, settings: MetaSettings, unlinked: Container[str] = ()
+    view: View,
+    settings: MetaSettings,
+    unlinked: Container[str] = (),
+    slow_brokers: Sequence[meta.SlowBroker] = (),
 ) -> meta.Configure | None:
     """Return the change of the configuration that is safe now, if there is one.
 
-    The brokers in `unlinked` could not receive the further replicas.
+    The brokers in `unlinked` could not receive the further replicas. A slow broker on standby has
+    its replicas, and may never be in sync.
     """
     if not view.is_bootstrapped:
         return None
@@ -55,7 +60,11 @@ def next_step(
         in_sync = max(in_sync, settings.min_in_sync_max)
     if config.min_in_sync >= in_sync:
         return None
-    if all(len(slot.isr) >= config.replication_factor for slot in slots):
+
+    def count_copies(slot: meta.Slot) -> int:
+        return len({*slot.replicas, *slot.isr}) - len(lagging_replicas(slot, slow_brokers))
+
+    if all(count_copies(slot) >= config.replication_factor for slot in slots):
         return meta.Configure(min_in_sync=in_sync)
     return None
 
@@ -68,7 +77,8 @@ async def raise_replication(
         await anyio.sleep(INTERVAL_S)
         if not sessions.is_leader:
             continue
-        step = next_step(cache.view, settings, sessions.balancer.cuts.unlinked(cache.view))
+        view, balancer = cache.view, sessions.balancer
+        step = next_step(view, settings, balancer.cuts.unlinked(view), balancer.slow_brokers)
         if step is None:
             continue
         try:

@@ -11,7 +11,7 @@ they know.
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from meta_service.change import View
@@ -20,6 +20,7 @@ from meta_service.targets import move_to
 from mq9.meta.jobs import COPY, DELETION, HAND_OVER, MERGE, MOVE, SPLIT, new_job
 from mq9.meta.shard_plan import ShardPlan, follows_plan
 from mq9.meta.shards import shard_of
+from mq9.meta.slow_brokers import lagging_replicas
 from mq9.v1 import meta_pb2 as meta
 
 UPDATE_S: Final = 1.0  # between two lists
@@ -37,6 +38,7 @@ class Situation(NamedTuple):
     full: Container[str]  # the brokers with a full disk
     unlinked: Container[str] = ()  # the brokers that lack a link to a leader
     replacements: Replacements | None = None
+    slow_brokers: Sequence[meta.SlowBroker] = ()
 
 
 class Jobs:
@@ -104,7 +106,8 @@ def _jobs_of(slot: meta.Slot, situation: Situation) -> Iterator[meta.Job]:
     view, shard = situation.view, shard_of(slot)
     if not slot.primary:
         return
-    missing = [name for name in (*slot.replicas, *slot.adding) if name not in slot.isr]
+    missing = lagging_replicas(slot, situation.slow_brokers)
+    missing += [name for name in slot.adding if name not in slot.isr]
     for name in missing:
         if name in slot.adding or view.is_serving(name):
             yield new_job(shard, COPY, name, _unfit(name, situation))
@@ -156,7 +159,10 @@ def _next_step(slot: meta.Slot, situation: Situation) -> meta.Job | None:
         return None
     if to := plan.next_leader(slot):
         return _waiting_hand_over(slot, to, situation)
-    return new_job(shard, MERGE, reason=_lagging(slot)) if shard != target.slots else None
+    # A merge only saves a little work, so it does not call a slow broker back from standby.
+    waits_for_standby = bool(_lagging(slot)) and not lagging_replicas(slot, situation.slow_brokers)
+    merge = new_job(shard, MERGE, reason=_lagging(slot), is_expected=waits_for_standby)
+    return merge if shard != target.slots else None
 
 
 def _waiting_move(slot: meta.Slot, add: list[str], situation: Situation) -> meta.Job:

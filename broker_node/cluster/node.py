@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
@@ -27,6 +27,7 @@ from broker_node.base.callbacks import Done
 from broker_node.base.ticks import aligned_delay_s
 from broker_node.cluster.discovery.coordinator import DiscoveryCoordinator
 from broker_node.cluster.membership import disk_identity
+from broker_node.cluster.membership.broker_health import BrokerHealth
 from broker_node.cluster.membership.broker_session import BrokerSession, Storage
 from broker_node.cluster.membership.hand_overs import HandOvers
 from broker_node.cluster.membership.isolation import IsolationDetector
@@ -35,7 +36,6 @@ from broker_node.cluster.membership.peer_status import PeerStatuses
 from broker_node.cluster.membership.readiness import Readiness
 from broker_node.cluster.membership.rest import Rest
 from broker_node.cluster.membership.shortages import Shortages
-from broker_node.cluster.membership.standstills import Standstills
 from broker_node.cluster.pubsub.router import ClusterRouter
 from broker_node.cluster.replication.replicator import TICK_S, Replicator
 from broker_node.cluster.routing import audit_relay
@@ -64,6 +64,7 @@ from mq9.common.config.features import (
 from mq9.common.config.settings import WILDCARDS, check_cluster, host_port
 from mq9.common.files.text_files import lines_of
 from mq9.errors import Mq9Error, error
+from mq9.meta.slow_brokers import slow_text
 from mq9.policy.checks import Checks
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1.peer_pb2 import ENOUGH_ROOM, PeerBatch, PeerHello, Standing
@@ -156,7 +157,7 @@ class ClusterNode:
         self._is_closed = False
         self.urls: list[str] = []
         self._websockets: dict[str, str] = {}
-        storage = Storage(broker.store, lambda: bool(broker.archive_problem))
+        storage = Storage(broker.store, lambda: bool(broker.archive_problem), broker.commit.stuck_s)
         self.session = BrokerSession(
             settings, clock, disk_identity.disk_id(broker.store), broker.lag_reporter, self, storage
         )
@@ -166,10 +167,8 @@ class ClusterNode:
         self.peers = PeerLinks(settings, self._identity, clock, self, shared=shared)
         self._peer_statuses = PeerStatuses(self.session.has_meta_lease, clock)
         self._lost_links = LostLinks(settings.node_id)
-        self._standstills = Standstills(clock.monotonic_s)
         self._rest = Rest()
         self._stored_bytes = 0  # by the broker's commits, until the last tick that was not skipped
-        self._has_trouble = False  # A link is missing, or another broker often stands still.
         self.backlogs = self._peer_statuses.backlogs
         self._reported_backlog = broker.lag_reporter.backlog  # as the other brokers know it
         self.isolation = IsolationDetector(
@@ -186,6 +185,10 @@ class ClusterNode:
         self.replicator = Replicator(
             broker.store, broker.commit, clock, self.session, self.router.partitions_here
         )
+        self._health = BrokerHealth(
+            self.session, self.replicator, self.peers.link, self.router.partitions_here.takeover_s
+        )
+        self.session.report_health = self._health.report
         self._hand_overs = HandOvers(
             self.session, self.replicator, self.router.partitions_here.get, clock
         )
@@ -208,6 +211,7 @@ class ClusterNode:
             "copies": self.replicator.on_copies,
             "releases": self.replicator.on_releases,
             "promises": self.replicator.promises.on_promises,
+            "pings": self._health.waits.on_pings,
             "messages": self._interest.on_messages,
             "discovers": self._coordinator.on_requests,
             "discovered": self._coordinator.on_replies,
@@ -257,7 +261,6 @@ class ClusterNode:
             meta.Delta(rev=self.session.rev, full=True, slots=self.session.slots.values())
         )
         self.on_lease_changed(self.session.lease_lasts())
-        self._standstills.start()
         self._hand_overs.start()
         self._tick()
 
@@ -278,10 +281,14 @@ class ClusterNode:
         await self._disconnect()
 
     async def _disconnect(self) -> None:
-        self._standstills.close()
         await self._hand_overs.close()
         await self.session.close()
         await self.peers.close()
+
+    async def wait_until_spare(self, wait_s: float, is_hurried: Callable[[], bool]) -> None:
+        """Call slow replicas back from standby, and wait until no slot needs this broker."""
+        self._health.is_stopping = True
+        await self.readiness.wait_until_spare(wait_s, lambda: is_hurried() or bool(self.health()))
 
     def on_stopping(self) -> None:
         """Tell the other brokers that this one accepts no new clients."""
@@ -365,7 +372,7 @@ class ClusterNode:
             return True  # A shard waits to be opened.
         if session.is_renewal_late() or not session.has_meta_lease():
             return True
-        return self._has_trouble or self._standstills.share() > 0
+        return not self._lost_links.has_all_links
 
     def _exchange_disk_reports(self) -> None:
         disk = self._broker.disk
@@ -389,21 +396,19 @@ class ClusterNode:
         )
 
     def _watch_failures(self) -> None:
-        """Exchange what this broker knows of lost links and of standstills."""
+        """Exchange what this broker knows of lost links and of slow brokers."""
         session, statuses, links = self.session, self._peer_statuses, self._lost_links
-        standstill = self._standstills.share()
         lost = links.tick(session.incarnation, session.brokers.values(), statuses.received)
         session.set_links(lost, links.recently_linked)
         self.readiness.set_unreachable(set(lost) - links.recently_linked)
-        statuses.update(standstill)
-        shares = {
-            name: share
-            for name, share in statuses.standstills().items()
-            if name in session.other_data_brokers
-        }
-        self.replicator.slow_brokers.standstills = shares | {self.node: standstill}
+        statuses.update()
+        self._health.tick()
+        verdict = self._health.verdict
+        if verdict is not None:
+            self.readiness.on_standby(verdict.standby_shards)
+        is_hung = verdict is not None and verdict.is_hung
+        self.isolation.is_blocked = is_hung and self._broker.is_overloaded()
         self.isolation.update()
-        self._has_trouble = not links.has_all_links or any(shares.values())
 
     def _commit_of(self, key: bytes) -> Commit | None:
         """Return the commit for the row of an agent, whose key begins with its slot."""
@@ -427,6 +432,7 @@ class ClusterNode:
             return
         self._rest.interrupt()
         self._load_access()
+        self._health.on_view_changed()
         alive = [broker for broker in self.session.brokers.values() if broker.state != meta.FENCED]
         places = {broker.id: (broker.peer_address, broker.incarnation) for broker in alive}
         self.peers.set_peers(places, {broker.id: broker.tls_name for broker in alive})
@@ -444,7 +450,7 @@ class ClusterNode:
         self._peer_statuses.on_standings(link, standings)
         if (standing := self._peer_statuses.received.get(link)) is not None:
             self.replicator.on_space_level(link.node, standing.room)
-            if standing.standstill or standing.room != ENOUGH_ROOM:
+            if standing.room != ENOUGH_ROOM:
                 self._rest.interrupt()
         self._update_websockets()
 
@@ -678,6 +684,8 @@ class ClusterNode:
             return (
                 f"this broker is not a member of the cluster any more: {self.session.failure.text}"
             )
+        if self._health.verdict is not None and self._health.verdict.is_hung:
+            return slow_text(self._health.verdict)
         if self.session.view_check.problem:
             return self.session.view_check.problem
         if not self.session.lease_lasts():
@@ -752,6 +760,7 @@ class ClusterNode:
                 len(follower.log.shard) for follower in replicator.followers.values()
             ),
             "copied_bytes": replicator.copied_bytes,
-            "slow_brokers": sorted(replicator.slow_brokers.names),
+            "slow_brokers": sorted(session.slow_brokers),
+            "is_slow": self._health.verdict is not None,
             **self.router.stats(),
         }

@@ -112,6 +112,7 @@ from mq9.common.config.limits import (
     RECLAIM_TICK_S,
     SLOTS,
     STAGED_BYTES_MAX,
+    UNCOMMITTED_S_MAX,
 )
 from mq9.common.config.settings import Settings
 from mq9.errors import Mq9Error, NotLoaded, error
@@ -887,6 +888,8 @@ class Broker:
 
         A full disk is no such reason: clients get an error for it, and it ends when space is freed.
         """
+        if (stuck_s := self.commit.stuck_s()) > UNCOMMITTED_S_MAX:
+            return f"the disk hangs: a commit has taken {stuck_s:.0f} s"
         failures = (partition.mailboxes.storage_failure for partition in self.cluster.partitions())
         return next(filter(None, failures), "")
 

@@ -83,6 +83,10 @@ CLUSTER: Final = {
         "mq9_cluster_cut_off",
         "1 while the broker is isolated, and sends its clients to brokers that can serve slots.",
     ),
+    "is_slow": (
+        "mq9_cluster_slow",
+        "1 while other brokers wait much longer for this one than for its peers.",
+    ),
     "clock_error_s": (
         "mq9_cluster_clock_error_seconds",
         "Clock skew: how far this machine is ahead of the cluster's majority.",
@@ -351,6 +355,11 @@ class BrokerCollector(Collector):
         )
         yield GaugeMetricFamily(
             "mq9_staged_bytes", "Bytes that wait for a commit.", commit.staged_bytes
+        )
+        yield GaugeMetricFamily(
+            "mq9_commit_stuck_seconds",
+            "Age of the running commit, if it is more than 0.3 s.",
+            commit.stuck_s(),
         )
         intake = self._server.broker.intake
         yield GaugeMetricFamily(

@@ -612,9 +612,8 @@ class Server:
         The wait lasts only while other replicas catch up.
         """
         if self.node is not None and self._problem is None:
-            node = self.node
-            await node.readiness.wait_until_spare(
-                self.settings.catch_up_wait_s, lambda: self._is_hurried or bool(node.health())
+            await self.node.wait_until_spare(
+                self.settings.catch_up_wait_s, lambda: self._is_hurried
             )
 
     async def _drain(self) -> None:

@@ -26,6 +26,7 @@ This module does not know asyncio: the caller passes two functions of its loop.
 from __future__ import annotations
 
 import logging
+import math
 import threading
 from bisect import bisect_left
 from collections import deque
@@ -119,6 +120,8 @@ _SAMPLE_S_MAX: Final = 10 * limits.INLINE_COMMIT_S_MAX
 # The sync time of a larger commit is scaled down to this many changes. Such a commit may take
 # longer, because the loop has needed even more time to stage it.
 _SAMPLE_CHANGES: Final = 512
+# Likewise for the comparison with other brokers, so that a large commit is no sign of a slow disk.
+_SAMPLE_BYTES: Final = 256 * 1024
 # Commits return to the loop only below this fraction of the limit, so that they do not alternate.
 _INLINE_AGAIN: Final = 0.5
 # A replicated broker moves to the writer thread if commits fill more than the first share of its
@@ -253,7 +256,9 @@ class GroupCommit:
         self._on_failure: OnFailure = ignore_result
         self._is_replicated = is_replicated
         self._started_s = 0.0  # start of the last commit
+        self._running_since_s = math.inf  # the same, only while it runs
         self._commit_s = 0.0  # duration of the last commit
+        self._scaled_sync_s = 0.0  # of the last commit with rows: see `wait_s`
         # when the loop received the result of the last commit
         self._finished_s = clock.monotonic_s()
         self._store = store
@@ -405,7 +410,7 @@ class GroupCommit:
 
     def _commit(self, batch: Batch) -> Mq9Error | None:
         """Commit on the calling thread, and return the error for the completions, if any."""
-        started_s = self._started_s = self._clock.monotonic_s()
+        started_s = self._started_s = self._running_since_s = self._clock.monotonic_s()
         try:
             self._store.commit(batch)
         except Mq9Error as failure:
@@ -415,6 +420,7 @@ class GroupCommit:
             log.exception("a commit failed with an unexpected error")
             return error("INTERNAL")
         finally:
+            self._running_since_s = math.inf
             self._commit_s = self._clock.monotonic_s() - started_s
             self.stats.commit_sum_s += self._commit_s
         return None
@@ -456,6 +462,7 @@ class GroupCommit:
             self.stats.completions += len(closed_batch.waiting)
             return
         self.stats.on_committed(batch, len(closed_batch.waiting), sync_s)
+        self._scaled_sync_s = sync_s * min(1.0, _SAMPLE_BYTES / batch.bytes_staged)
         self.on_committed(batch)
         if self.stats.bytes >= self._many_bytes_at and not self._closed:
             self._many_bytes_at = self.stats.bytes + _MANY_BYTES
@@ -524,6 +531,17 @@ class GroupCommit:
             self._on_failure(failure)
         except Mq9Error as problem:
             log.critical("the state in memory may differ from the store: %s", problem.text)
+
+    # --- The health of the disk -------------------------------------------------------------------
+
+    def stuck_s(self) -> float:
+        """Return the age of the running commit, or 0 if work can explain it. Any thread may ask."""
+        age_s = self._clock.monotonic_s() - self._running_since_s
+        return age_s if age_s > limits.BUSY_DELAY_S else 0.0
+
+    def wait_s(self) -> float:
+        """Return how long the disk needs for a small commit, by the last and the running one."""
+        return max(self._scaled_sync_s, self.stuck_s())
 
     # --- Pausing ----------------------------------------------------------------------------------
 

@@ -278,7 +278,7 @@ class GroupLag(_message.Message):
     def __init__(self, mailbox: _Optional[int] = ..., address: _Optional[str] = ..., group: _Optional[str] = ..., lag: _Optional[int] = ..., oldest_age_ms: _Optional[int] = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
-    __slots__ = ("node", "incarnation", "seq", "free_bytes", "offsets_waiting", "groups", "archive_fails", "clock_ms", "time_ms", "time_doubt_ms", "disk_full", "other_clusters", "lease_ms", "lost_brokers", "unlinked_brokers", "used_bytes", "spare_bytes", "feature_level", "release", "slot_sizes", "awaits_plan")
+    __slots__ = ("node", "incarnation", "seq", "free_bytes", "offsets_waiting", "groups", "archive_fails", "clock_ms", "time_ms", "time_doubt_ms", "disk_full", "other_clusters", "lease_ms", "lost_brokers", "unlinked_brokers", "used_bytes", "spare_bytes", "feature_level", "release", "slot_sizes", "awaits_plan", "health")
     NODE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     SEQ_FIELD_NUMBER: _ClassVar[int]
@@ -300,6 +300,7 @@ class HeartbeatRequest(_message.Message):
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     SLOT_SIZES_FIELD_NUMBER: _ClassVar[int]
     AWAITS_PLAN_FIELD_NUMBER: _ClassVar[int]
+    HEALTH_FIELD_NUMBER: _ClassVar[int]
     node: str
     incarnation: int
     seq: int
@@ -321,7 +322,47 @@ class HeartbeatRequest(_message.Message):
     release: str
     slot_sizes: _containers.RepeatedCompositeFieldContainer[SlotSize]
     awaits_plan: bool
-    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., seq: _Optional[int] = ..., free_bytes: _Optional[int] = ..., offsets_waiting: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupLag, _Mapping]]] = ..., archive_fails: _Optional[bool] = ..., clock_ms: _Optional[int] = ..., time_ms: _Optional[int] = ..., time_doubt_ms: _Optional[int] = ..., disk_full: _Optional[bool] = ..., other_clusters: _Optional[_Iterable[_Union[OtherCluster, _Mapping]]] = ..., lease_ms: _Optional[int] = ..., lost_brokers: _Optional[_Iterable[str]] = ..., unlinked_brokers: _Optional[_Iterable[str]] = ..., used_bytes: _Optional[int] = ..., spare_bytes: _Optional[int] = ..., feature_level: _Optional[int] = ..., release: _Optional[str] = ..., slot_sizes: _Optional[_Iterable[_Union[SlotSize, _Mapping]]] = ..., awaits_plan: _Optional[bool] = ...) -> None: ...
+    health: HealthReport
+    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., seq: _Optional[int] = ..., free_bytes: _Optional[int] = ..., offsets_waiting: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupLag, _Mapping]]] = ..., archive_fails: _Optional[bool] = ..., clock_ms: _Optional[int] = ..., time_ms: _Optional[int] = ..., time_doubt_ms: _Optional[int] = ..., disk_full: _Optional[bool] = ..., other_clusters: _Optional[_Iterable[_Union[OtherCluster, _Mapping]]] = ..., lease_ms: _Optional[int] = ..., lost_brokers: _Optional[_Iterable[str]] = ..., unlinked_brokers: _Optional[_Iterable[str]] = ..., used_bytes: _Optional[int] = ..., spare_bytes: _Optional[int] = ..., feature_level: _Optional[int] = ..., release: _Optional[str] = ..., slot_sizes: _Optional[_Iterable[_Union[SlotSize, _Mapping]]] = ..., awaits_plan: _Optional[bool] = ..., health: _Optional[_Union[HealthReport, _Mapping]] = ...) -> None: ...
+
+class HealthReport(_message.Message):
+    __slots__ = ("waits_s", "stuck_s", "takeover_s", "is_stopping", "stalled_slots", "slow_brokers")
+    class WaitsSEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: float
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[float] = ...) -> None: ...
+    WAITS_S_FIELD_NUMBER: _ClassVar[int]
+    STUCK_S_FIELD_NUMBER: _ClassVar[int]
+    TAKEOVER_S_FIELD_NUMBER: _ClassVar[int]
+    IS_STOPPING_FIELD_NUMBER: _ClassVar[int]
+    STALLED_SLOTS_FIELD_NUMBER: _ClassVar[int]
+    SLOW_BROKERS_FIELD_NUMBER: _ClassVar[int]
+    waits_s: _containers.ScalarMap[str, float]
+    stuck_s: float
+    takeover_s: int
+    is_stopping: bool
+    stalled_slots: int
+    slow_brokers: _containers.RepeatedCompositeFieldContainer[SlowBroker]
+    def __init__(self, waits_s: _Optional[_Mapping[str, float]] = ..., stuck_s: _Optional[float] = ..., takeover_s: _Optional[int] = ..., is_stopping: _Optional[bool] = ..., stalled_slots: _Optional[int] = ..., slow_brokers: _Optional[_Iterable[_Union[SlowBroker, _Mapping]]] = ...) -> None: ...
+
+class SlowBroker(_message.Message):
+    __slots__ = ("node", "wait_s", "peers_wait_s", "is_hung", "spare_shards", "standby_shards")
+    NODE_FIELD_NUMBER: _ClassVar[int]
+    WAIT_S_FIELD_NUMBER: _ClassVar[int]
+    PEERS_WAIT_S_FIELD_NUMBER: _ClassVar[int]
+    IS_HUNG_FIELD_NUMBER: _ClassVar[int]
+    SPARE_SHARDS_FIELD_NUMBER: _ClassVar[int]
+    STANDBY_SHARDS_FIELD_NUMBER: _ClassVar[int]
+    node: str
+    wait_s: float
+    peers_wait_s: float
+    is_hung: bool
+    spare_shards: _containers.RepeatedScalarFieldContainer[int]
+    standby_shards: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, node: _Optional[str] = ..., wait_s: _Optional[float] = ..., peers_wait_s: _Optional[float] = ..., is_hung: _Optional[bool] = ..., spare_shards: _Optional[_Iterable[int]] = ..., standby_shards: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class SlotSize(_message.Message):
     __slots__ = ("slot", "history_bytes", "kept_bytes")
@@ -362,7 +403,7 @@ class OtherCluster(_message.Message):
     def __init__(self, name: _Optional[str] = ..., connected: _Optional[bool] = ..., links: _Optional[int] = ..., release: _Optional[str] = ..., waiting_messages: _Optional[int] = ..., waiting_bytes: _Optional[int] = ..., oldest_s: _Optional[float] = ..., sent: _Optional[int] = ..., refused: _Optional[int] = ..., expired: _Optional[int] = ..., received: _Optional[int] = ..., problem: _Optional[str] = ...) -> None: ...
 
 class HeartbeatReply(_message.Message):
-    __slots__ = ("seq", "term", "rev", "renewed", "changed_rev", "time_ms", "real_ms", "cut_from", "wants_census", "has_no_plan")
+    __slots__ = ("seq", "term", "rev", "renewed", "changed_rev", "time_ms", "real_ms", "cut_from", "wants_census", "has_no_plan", "slow_brokers", "wants_probes")
     SEQ_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     REV_FIELD_NUMBER: _ClassVar[int]
@@ -373,6 +414,8 @@ class HeartbeatReply(_message.Message):
     CUT_FROM_FIELD_NUMBER: _ClassVar[int]
     WANTS_CENSUS_FIELD_NUMBER: _ClassVar[int]
     HAS_NO_PLAN_FIELD_NUMBER: _ClassVar[int]
+    SLOW_BROKERS_FIELD_NUMBER: _ClassVar[int]
+    WANTS_PROBES_FIELD_NUMBER: _ClassVar[int]
     seq: int
     term: int
     rev: int
@@ -383,7 +426,9 @@ class HeartbeatReply(_message.Message):
     cut_from: _containers.RepeatedScalarFieldContainer[str]
     wants_census: bool
     has_no_plan: bool
-    def __init__(self, seq: _Optional[int] = ..., term: _Optional[int] = ..., rev: _Optional[int] = ..., renewed: _Optional[bool] = ..., changed_rev: _Optional[int] = ..., time_ms: _Optional[int] = ..., real_ms: _Optional[int] = ..., cut_from: _Optional[_Iterable[str]] = ..., wants_census: _Optional[bool] = ..., has_no_plan: _Optional[bool] = ...) -> None: ...
+    slow_brokers: _containers.RepeatedCompositeFieldContainer[SlowBroker]
+    wants_probes: bool
+    def __init__(self, seq: _Optional[int] = ..., term: _Optional[int] = ..., rev: _Optional[int] = ..., renewed: _Optional[bool] = ..., changed_rev: _Optional[int] = ..., time_ms: _Optional[int] = ..., real_ms: _Optional[int] = ..., cut_from: _Optional[_Iterable[str]] = ..., wants_census: _Optional[bool] = ..., has_no_plan: _Optional[bool] = ..., slow_brokers: _Optional[_Iterable[_Union[SlowBroker, _Mapping]]] = ..., wants_probes: _Optional[bool] = ...) -> None: ...
 
 class WatchRequest(_message.Message):
     __slots__ = ("from_rev", "cluster_id")
@@ -816,7 +861,7 @@ class MissingBroker(_message.Message):
     def __init__(self, node: _Optional[str] = ..., rebuild: _Optional[str] = ..., text: _Optional[str] = ..., missing_s: _Optional[int] = ...) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("node", "leader", "leader_address", "role", "term", "commit_index", "applied_index", "first_index", "last_index", "connected", "cluster_id", "fsyncs", "heard", "wrong_clocks", "jobs", "missing_brokers", "feature_level", "peer_levels", "release", "waits_for", "roster")
+    __slots__ = ("node", "leader", "leader_address", "role", "term", "commit_index", "applied_index", "first_index", "last_index", "connected", "cluster_id", "fsyncs", "heard", "wrong_clocks", "jobs", "missing_brokers", "feature_level", "peer_levels", "release", "waits_for", "roster", "slow_brokers")
     class PeerLevelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -852,6 +897,7 @@ class StatusReply(_message.Message):
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
     ROSTER_FIELD_NUMBER: _ClassVar[int]
+    SLOW_BROKERS_FIELD_NUMBER: _ClassVar[int]
     node: str
     leader: str
     leader_address: str
@@ -873,4 +919,5 @@ class StatusReply(_message.Message):
     release: str
     waits_for: str
     roster: _containers.ScalarMap[str, str]
-    def __init__(self, node: _Optional[str] = ..., leader: _Optional[str] = ..., leader_address: _Optional[str] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., first_index: _Optional[int] = ..., last_index: _Optional[int] = ..., connected: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[bytes] = ..., fsyncs: _Optional[int] = ..., heard: _Optional[_Iterable[_Union[HeartbeatRequest, _Mapping]]] = ..., wrong_clocks: _Optional[_Iterable[_Union[WrongClock, _Mapping]]] = ..., jobs: _Optional[_Iterable[_Union[Job, _Mapping]]] = ..., missing_brokers: _Optional[_Iterable[_Union[MissingBroker, _Mapping]]] = ..., feature_level: _Optional[int] = ..., peer_levels: _Optional[_Mapping[str, int]] = ..., release: _Optional[str] = ..., waits_for: _Optional[str] = ..., roster: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    slow_brokers: _containers.RepeatedCompositeFieldContainer[SlowBroker]
+    def __init__(self, node: _Optional[str] = ..., leader: _Optional[str] = ..., leader_address: _Optional[str] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., first_index: _Optional[int] = ..., last_index: _Optional[int] = ..., connected: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[bytes] = ..., fsyncs: _Optional[int] = ..., heard: _Optional[_Iterable[_Union[HeartbeatRequest, _Mapping]]] = ..., wrong_clocks: _Optional[_Iterable[_Union[WrongClock, _Mapping]]] = ..., jobs: _Optional[_Iterable[_Union[Job, _Mapping]]] = ..., missing_brokers: _Optional[_Iterable[_Union[MissingBroker, _Mapping]]] = ..., feature_level: _Optional[int] = ..., peer_levels: _Optional[_Mapping[str, int]] = ..., release: _Optional[str] = ..., waits_for: _Optional[str] = ..., roster: _Optional[_Mapping[str, str]] = ..., slow_brokers: _Optional[_Iterable[_Union[SlowBroker, _Mapping]]] = ...) -> None: ...

@@ -17,7 +17,7 @@ IN_RESERVE: Room
 NO_ROOM: Room
 
 class PeerBatch(_message.Message):
-    __slots__ = ("hello", "interests", "appends", "acks", "copies", "gone", "forwards", "replies", "messages", "subs", "credits", "discovers", "discovered", "pushes", "standings", "releases", "promises")
+    __slots__ = ("hello", "interests", "appends", "acks", "copies", "gone", "forwards", "replies", "messages", "subs", "credits", "discovers", "discovered", "pushes", "standings", "releases", "promises", "pings")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     INTERESTS_FIELD_NUMBER: _ClassVar[int]
     APPENDS_FIELD_NUMBER: _ClassVar[int]
@@ -35,6 +35,7 @@ class PeerBatch(_message.Message):
     STANDINGS_FIELD_NUMBER: _ClassVar[int]
     RELEASES_FIELD_NUMBER: _ClassVar[int]
     PROMISES_FIELD_NUMBER: _ClassVar[int]
+    PINGS_FIELD_NUMBER: _ClassVar[int]
     hello: PeerHello
     interests: _containers.RepeatedCompositeFieldContainer[Interest]
     appends: _containers.RepeatedCompositeFieldContainer[Append]
@@ -52,7 +53,8 @@ class PeerBatch(_message.Message):
     standings: _containers.RepeatedCompositeFieldContainer[Standing]
     releases: _containers.RepeatedCompositeFieldContainer[Release]
     promises: _containers.RepeatedCompositeFieldContainer[Promise]
-    def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., interests: _Optional[_Iterable[_Union[Interest, _Mapping]]] = ..., appends: _Optional[_Iterable[_Union[Append, _Mapping]]] = ..., acks: _Optional[_Iterable[_Union[AppendAck, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[CopyRows, _Mapping]]] = ..., gone: _Optional[_Iterable[_Union[ClientGone, _Mapping]]] = ..., forwards: _Optional[_Iterable[bytes]] = ..., replies: _Optional[_Iterable[bytes]] = ..., messages: _Optional[_Iterable[_Union[CoreMessage, _Mapping]]] = ..., subs: _Optional[_Iterable[_Union[RemoteSub, _Mapping]]] = ..., credits: _Optional[_Iterable[_Union[PushCredit, _Mapping]]] = ..., discovers: _Optional[_Iterable[_Union[Discover, _Mapping]]] = ..., discovered: _Optional[_Iterable[_Union[Discovered, _Mapping]]] = ..., pushes: _Optional[_Iterable[_Union[Pushed, _Mapping]]] = ..., standings: _Optional[_Iterable[_Union[Standing, _Mapping]]] = ..., releases: _Optional[_Iterable[_Union[Release, _Mapping]]] = ..., promises: _Optional[_Iterable[_Union[Promise, _Mapping]]] = ...) -> None: ...
+    pings: _containers.RepeatedCompositeFieldContainer[Ping]
+    def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., interests: _Optional[_Iterable[_Union[Interest, _Mapping]]] = ..., appends: _Optional[_Iterable[_Union[Append, _Mapping]]] = ..., acks: _Optional[_Iterable[_Union[AppendAck, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[CopyRows, _Mapping]]] = ..., gone: _Optional[_Iterable[_Union[ClientGone, _Mapping]]] = ..., forwards: _Optional[_Iterable[bytes]] = ..., replies: _Optional[_Iterable[bytes]] = ..., messages: _Optional[_Iterable[_Union[CoreMessage, _Mapping]]] = ..., subs: _Optional[_Iterable[_Union[RemoteSub, _Mapping]]] = ..., credits: _Optional[_Iterable[_Union[PushCredit, _Mapping]]] = ..., discovers: _Optional[_Iterable[_Union[Discover, _Mapping]]] = ..., discovered: _Optional[_Iterable[_Union[Discovered, _Mapping]]] = ..., pushes: _Optional[_Iterable[_Union[Pushed, _Mapping]]] = ..., standings: _Optional[_Iterable[_Union[Standing, _Mapping]]] = ..., releases: _Optional[_Iterable[_Union[Release, _Mapping]]] = ..., promises: _Optional[_Iterable[_Union[Promise, _Mapping]]] = ..., pings: _Optional[_Iterable[_Union[Ping, _Mapping]]] = ...) -> None: ...
 
 class PeerHello(_message.Message):
     __slots__ = ("node", "incarnation", "cluster_id", "version", "min_version", "receiver")
@@ -71,7 +73,7 @@ class PeerHello(_message.Message):
     def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., version: _Optional[int] = ..., min_version: _Optional[int] = ..., receiver: _Optional[str] = ...) -> None: ...
 
 class Standing(_message.Message):
-    __slots__ = ("lease", "stage", "backlog", "kafka_address", "websocket_address", "moment", "is_stopping", "room", "disk", "standstill")
+    __slots__ = ("lease", "stage", "backlog", "kafka_address", "websocket_address", "moment", "is_stopping", "room", "disk")
     class Stage(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         SERVES: _ClassVar[Standing.Stage]
@@ -91,7 +93,6 @@ class Standing(_message.Message):
     IS_STOPPING_FIELD_NUMBER: _ClassVar[int]
     ROOM_FIELD_NUMBER: _ClassVar[int]
     DISK_FIELD_NUMBER: _ClassVar[int]
-    STANDSTILL_FIELD_NUMBER: _ClassVar[int]
     lease: bool
     stage: Standing.Stage
     backlog: bytes
@@ -101,8 +102,17 @@ class Standing(_message.Message):
     is_stopping: bool
     room: Room
     disk: bytes
-    standstill: float
-    def __init__(self, lease: _Optional[bool] = ..., stage: _Optional[_Union[Standing.Stage, str]] = ..., backlog: _Optional[bytes] = ..., kafka_address: _Optional[str] = ..., websocket_address: _Optional[str] = ..., moment: _Optional[bytes] = ..., is_stopping: _Optional[bool] = ..., room: _Optional[_Union[Room, str]] = ..., disk: _Optional[bytes] = ..., standstill: _Optional[float] = ...) -> None: ...
+    def __init__(self, lease: _Optional[bool] = ..., stage: _Optional[_Union[Standing.Stage, str]] = ..., backlog: _Optional[bytes] = ..., kafka_address: _Optional[str] = ..., websocket_address: _Optional[str] = ..., moment: _Optional[bytes] = ..., is_stopping: _Optional[bool] = ..., room: _Optional[_Union[Room, str]] = ..., disk: _Optional[bytes] = ...) -> None: ...
+
+class Ping(_message.Message):
+    __slots__ = ("is_reply", "commit_s", "cpu_share")
+    IS_REPLY_FIELD_NUMBER: _ClassVar[int]
+    COMMIT_S_FIELD_NUMBER: _ClassVar[int]
+    CPU_SHARE_FIELD_NUMBER: _ClassVar[int]
+    is_reply: bool
+    commit_s: float
+    cpu_share: float
+    def __init__(self, is_reply: _Optional[bool] = ..., commit_s: _Optional[float] = ..., cpu_share: _Optional[float] = ...) -> None: ...
 
 class Position(_message.Message):
     __slots__ = ("offset", "history", "log_start", "needs_snapshot", "knows_spans", "copy", "part")

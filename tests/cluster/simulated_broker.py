@@ -112,6 +112,7 @@ class Session:
         self.brokers: dict[str, meta.Broker] = {}
         self.slots: dict[int, meta.Slot] = {}
         self.config: meta.ClusterConfig | None = None
+        self.slow_brokers: dict[str, meta.SlowBroker] = {}
         self.rev = 0
         self.lease_s = LEASE_S
 
@@ -190,7 +191,6 @@ class Broker:
         self.is_up = True
         self.store = world.stores[name]
         self.sync_s = 0.0  # how long a commit blocks this broker
-        self.agents_load_s = 0  # how long a takeover of its agents would be
         self.clock = Clock(world)
         self.session = Session(self)
         self.lag_s = 0.0  # how much later than others it learns of changes
@@ -300,9 +300,6 @@ class Broker:
                 f"{self.name} has lost the memory mailboxes of slot {slot} without a change of the leader"
             )
         self.memory[slot] = self.world.last_leaders[slot] = leader
-
-    def takeover_s(self) -> int:
-        return self.agents_load_s
 
     def drop_memory(self, shard: range) -> None:
         for slot in shard:

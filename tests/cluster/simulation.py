@@ -52,7 +52,7 @@ NODES = ("a", "b", "c", "d")
 REPLICAS = 3
 MIN_IN_SYNC = 2
 QUIET_S = 5  # without a change, a cluster has settled
-SETTLE_S = 120  # for this; the penalty of a slow broker takes a part of it
+SETTLE_S = 120  # for this
 HEARTBEAT_S, SESSION_S = 0.5, 4.0
 ALL = 1 << 40
 

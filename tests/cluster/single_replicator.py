@@ -32,6 +32,7 @@ class StubSession:
         self.slots = {
             SLOT: meta.Slot(slot=SLOT, epoch=5, ver=5, primary="a", replicas="abc", isr="a")
         }
+        self.slow_brokers: dict[str, meta.SlowBroker] = {}
         self.reregistrations = 0
         self.unanswered_reports: list[Callable[[bool], None]] = []  # of positions
 
@@ -106,9 +107,6 @@ class SingleReplicator:
 
     def pause(self, slot: int) -> None:
         self.close(slot)
-
-    def takeover_s(self) -> int:
-        return 0
 
     def drop_memory(self, shard: range) -> None:
         """There are no mailboxes in memory."""

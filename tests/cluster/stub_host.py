@@ -10,7 +10,6 @@ from msgspec import Struct
 
 from broker_node.cluster.replication.host import Changes, Session
 from broker_node.cluster.replication.leader import Leader
-from broker_node.cluster.replication.slow_brokers import SlowBrokers
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store, Table
 from broker_node.storage.memory_store import MemoryStore
@@ -78,7 +77,8 @@ class StubHost:
             mode="inline",
         )
         self.commit.set_hooks(before_batch_close=self._before_batch_close)
-        self.slow_brokers = SlowBrokers(name)
+        self.waits_s: dict[str, float] = {}
+        self.slow_brokers: dict[str, meta.SlowBroker] = {}
         self.space_levels: dict[str, peer.Room] = {}
         self.sent: list[tuple[str, str, Any]] = []
         self.isr_requests: list[list[str]] = []

@@ -1,4 +1,4 @@
-"""Short leases, promises and standstills in the simulated cluster, whose clock makes times exact."""
+"""Short leases and promises in the simulated cluster, whose clock makes times exact."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from mq9.v1 import raft_pb2 as raft
 from tests.cluster import failovers
 from tests.cluster.failovers import FailoverSimulation
 from tests.cluster.simulated_broker import InvariantError
-from tests.cluster.simulation import NODES
 from tests.fuzz.seeds import seeds
 
 
@@ -159,15 +158,3 @@ def test_broken_promise_is_detected() -> None:
 
 def test_election_by_logs_waits_longer_than_a_promise() -> None:
     assert PROMISE_S * CLOCK_RATES < COMPARE_WAIT_MS / 1000
-
-
-# --- Standstills ------------------------------------------------------------------------------------------------------
-
-
-def test_leader_that_stands_still_gives_up_without_any_write() -> None:
-    world = started()
-    for broker in world.brokers.values():
-        broker.replicator.slow_brokers.standstills = {**dict.fromkeys(NODES, 0.0), "a": 0.7}
-    assert time_until(world, lambda: serving(world) == ["b"]) < 4
-    world.run(world.now_s + 12)
-    assert not any("a" in slot.isr for slot in world.view.slots.values())

@@ -77,10 +77,6 @@ class IdleNode:
         self.broker.commit.batch.put(Table.META, b"a key of this test", b"value")
         self.broker.commit.then(ignore_result)
 
-    def stand_still(self) -> None:
-        for _ in range(2):
-            self.node._standstills.add(1.0)
-
     def miss_link(self) -> None:
         """Another broker registers, and no link to it opens."""
         self.node.session.brokers["other"] = meta.Broker(id="other", state=meta.ALIVE)
@@ -107,7 +103,7 @@ async def test_resting_broker_skips_most_ticks(resting: IdleNode) -> None:
     assert resting.work_in(10 * TICKS_PER_WORK) == 10
 
 
-@pytest.mark.parametrize("event", [IdleNode.store_row, IdleNode.stand_still, IdleNode.miss_link])
+@pytest.mark.parametrize("event", [IdleNode.store_row, IdleNode.miss_link])
 async def test_event_ends_the_rest_at_once(
     resting: IdleNode, event: Callable[[IdleNode], None]
 ) -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import pytest
@@ -177,71 +176,6 @@ def test_lease_that_begins_with_the_reply_is_detected() -> None:
         lambda lease, incarnation, _, rev, __: on_renewed(lease, incarnation, lease._now_s(), rev),
         1.5,
     )
-
-
-# --- A slow disk ------------------------------------------------------------------------------------------------------
-
-
-def write_until(world: simulation.Simulation, reached: Callable[[], bool]) -> None:
-    """Write to all slots until the condition is true."""
-    until_s = world.now_s + 200
-    while not reached():
-        for broker in world.brokers.values():
-            for partition in broker.partitions.values():
-                partition.write()
-        world.run(world.now_s + 0.3)
-        assert world.now_s < until_s, world.view
-
-
-def has_time(world: simulation.Simulation, time_s: float) -> bool:
-    return world.now_s >= time_s
-
-
-def test_slow_broker_leads_nothing_until_it_is_fast() -> None:
-    world = simulation.Simulation(1)
-    world.run(3)
-    slow = world.view.slots[0].primary
-    world.brokers[slow].sync_s = 1.5
-    write_until(world, lambda: all(slow not in slot.isr for slot in world.view.slots.values()))
-    assert all(len(slot.isr) >= simulation.MIN_IN_SYNC for slot in world.view.slots.values())
-    world.brokers[slow].sync_s = 0.0
-    write_until(
-        world,
-        lambda: all(len(slot.isr) == simulation.REPLICAS for slot in world.view.slots.values()),
-    )
-
-
-def test_broker_with_many_agents_stays_leader_while_briefly_slow() -> None:
-    world = simulation.Simulation(1)
-    world.run(3)
-    slow = world.view.slots[0].primary
-    world.brokers[slow].sync_s, world.brokers[slow].agents_load_s = 1.5, 20
-    write_until(world, partial(has_time, world, world.now_s + 15))
-    assert world.view.slots[0].primary == slow
-    write_until(world, lambda: world.view.slots[0].primary != slow)
-
-
-def test_slow_replica_is_in_sync_if_another_one_stops() -> None:
-    world = simulation.Simulation(1)
-    world.run(3)
-    slot = world.view.slots[0]
-    slow, other = (name for name in slot.isr if name != slot.primary)
-    world.brokers[slow].sync_s = 1.0
-    write_until(world, lambda: slow not in world.view.slots[0].isr)
-    world.kill(other)
-    write_until(world, lambda: slow in world.view.slots[0].isr)
-    count = world.counts["acknowledged"]
-    write_until(world, lambda: world.counts["acknowledged"] > count + 10)
-
-
-def test_in_sync_sets_stay_complete_if_all_disks_are_slow() -> None:
-    world = simulation.Simulation(1)
-    world.run(3)
-    for broker in world.brokers.values():
-        broker.sync_s = 0.5
-    for _ in range(100):
-        write_until(world, partial(has_time, world, world.now_s + 0.5))
-        assert all(len(slot.isr) == simulation.REPLICAS for slot in world.view.slots.values())
 
 
 def pause_meta_service() -> simulation.Simulation:

@@ -93,6 +93,7 @@ class Storage(NamedTuple):
 
     store: Store | None = None  # has the view that the broker knew before its start
     has_archive_problem: Callable[[], bool] = lambda: False  # for heartbeats
+    stuck_s: Callable[[], float] = float  # `GroupCommit.stuck_s`, for the heartbeat thread
 
 
 NO_STORAGE: Final = Storage()
@@ -136,6 +137,11 @@ class BrokerSession:
         self.on_floors_changed = self._offset_reporter.on_floors_changed
         self._lag_reporter = lag_reporter
         self._has_archive_problem = storage.has_archive_problem
+        self._stuck_s = storage.stuck_s
+        # The owner replaces this function (broker_health.py). Replies bring the next two values.
+        self.report_health: Callable[[], meta.HealthReport] = meta.HealthReport
+        self.slow_brokers: Mapping[str, meta.SlowBroker] = {}
+        self.wants_probes = False
         # Returns the state of the peers for heartbeats. Federation replaces this function.
         self.other_clusters: Callable[[], list[PeerStatus]] = list
         self._events = events
@@ -498,6 +504,7 @@ class BrokerSession:
             lost_brokers=self._lost_brokers,
             unlinked_brokers=sorted(self.other_data_brokers - self._recently_linked),
             feature_level=FEATURE_LEVEL,
+            health=self.report_health(),
             awaits_plan=self.plan_notices.is_awaited,
             other_clusters=[
                 meta.OtherCluster(**msgspec.structs.asdict(each)) for each in self.other_clusters()
@@ -509,6 +516,7 @@ class BrokerSession:
         request.clock_ms = self.time.clock_ms()
         request.time_ms = self.time.time_ms()
         request.time_doubt_ms = self.time.doubt_ms
+        request.health.stuck_s = self._stuck_s()  # An inline commit blocks the event loop.
         if self.feature_level >= PROMISES:
             request.lease_ms = round(self._lease.next_length_s() * 1000)
 
@@ -531,6 +539,8 @@ class BrokerSession:
         """Apply the reply to a heartbeat. Without a renewal, its session has ended."""
         self.cut_from = set(reply.cut_from)
         self.wants_census = reply.wants_census
+        self.slow_brokers = {each.node: each for each in reply.slow_brokers}
+        self.wants_probes = reply.wants_probes
         self.plan_notices.on_reply(has_no_plan=reply.has_no_plan)
         self._announced_rev = reply.changed_rev
         if reply.renewed:

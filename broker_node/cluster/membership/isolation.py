@@ -15,6 +15,8 @@ some time, and during all of this time
 - a data broker with a link to this one had a lease, or
 - its side had at most half of the data brokers: the meta service may be with the others.
 
+A broker whose hung disk has stopped the input of its clients is isolated too.
+
 It stops being isolated when its lease is valid and it is linked again.
 See docs/design/cluster.md#isolation.
 """
@@ -59,6 +61,7 @@ class IsolationDetector:
         on_change: Callable[[bool], None],
     ) -> None:
         self.is_isolated = False
+        self.is_blocked = False  # by its disk; the owner sets this
         self._session = session
         self._statuses = statuses
         self._clock = clock
@@ -87,7 +90,9 @@ class IsolationDetector:
         # In an outage of the meta service, no other broker can offer clients more than this one.
         is_meta_outage = not has_lease and has_majority and not self._has_other_lease()
 
-        if is_meta_outage:
+        if self.is_blocked:
+            self._set_isolated(True)
+        elif is_meta_outage:
             self._suspected_s = 0.0
             # Without promises this broker serves nothing, so clients that have left stay away.
             if session.lease_lasts():
@@ -112,6 +117,8 @@ class IsolationDetector:
         log.warning("this broker is isolated: it %s, and other brokers may serve", self._reason())
 
     def _reason(self) -> str:
+        if self.is_blocked:
+            return "waits for its disk"
         if self._session.has_meta_lease():
             return "reaches too few other brokers with data"
         return "has no valid lease"

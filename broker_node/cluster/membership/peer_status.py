@@ -1,7 +1,7 @@
 """Exchanges the status of this broker (a `Standing`) with the other brokers.
 
 A status says whether the lease is valid and how far the broker has come in stopping. It also has
-the backlog, the free disk space, the standstills, and the addresses of the other listeners.
+the backlog, the free disk space, and the addresses of the other listeners.
 
 A broker sends its status when a link opens and when the status changes. Messages on a link keep
 their order. So a broker that receives a status has also received everything that was sent before.
@@ -42,7 +42,6 @@ class PeerStatuses:
         self._backlog = b""
         self._space_level = ENOUGH_ROOM
         self._disk = DiskReport()
-        self._standstill = 0.0
         self._had_lease = False  # at the last `broadcast`
         # By field of `Standing`. All addresses are set before the first link opens.
         self.addresses: dict[str, Any] = {}
@@ -100,7 +99,6 @@ class PeerStatuses:
             moment=self.moment,
             room=self._space_level,
             disk=msgspec.msgpack.encode(self._disk),
-            standstill=self._standstill,
             **self.addresses,
         )
         link.send("standings", status)
@@ -115,15 +113,10 @@ class PeerStatuses:
         """Return the disk report of each connected broker."""
         return {link.node: _disk_report(status) for link, status in self.received.items()}
 
-    def update(self, standstill: float) -> None:
-        """Send the status if the state of the lease or the share of standstills has changed."""
-        if (standstill, self._lease_holds()) != (self._standstill, self._had_lease):
-            self._standstill = standstill
+    def update(self) -> None:
+        """Send the status if the state of the lease has changed."""
+        if self._lease_holds() != self._had_lease:
             self.broadcast()
-
-    def standstills(self) -> dict[str, float]:
-        """Return the share of standstills of each connected broker."""
-        return {link.node: status.standstill for link, status in self.received.items()}
 
     def addresses_in(self, field: str) -> dict[str, str]:
         """Return the addresses of the other brokers in a field of `Standing`, by name."""

@@ -14,6 +14,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
+from itertools import chain
 from typing import Final, Protocol
 
 from mq9.common.base.clock import Clock
@@ -87,6 +88,15 @@ class Readiness:
                 self._in_sync_until_s.pop(slot.slot, None)
             elif self._in_sync_until_s.get(slot.slot) == math.inf:
                 self._in_sync_until_s[slot.slot] = self._now_s()
+
+    def on_standby(self, shards: Iterable[int]) -> None:
+        """Note that this broker keeps up with these shards, whose leaders only do not wait for it.
+
+        It can take the place of another replica at once, so it is as ready as if it were in sync.
+        """
+        now_s, slots = self._now_s(), self._view.slots
+        for number in chain.from_iterable(shard_of(slots[first]) for first in shards):
+            self._in_sync_until_s[number] = max(now_s, self._in_sync_until_s.get(number, now_s))
 
     def problem(self, linked: Collection[str] = ()) -> str:
         """Return why this broker is not ready; empty if it is. It has links to `linked`."""

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Protocol
 
 from google.protobuf.message import Message
 
-from broker_node.cluster.replication.slow_brokers import SlowBrokers
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store
 from mq9.v1 import meta_pb2 as meta
@@ -28,6 +27,7 @@ class Session(Protocol):
     brokers: dict[str, meta.Broker]
     slots: dict[int, meta.Slot]
     config: meta.ClusterConfig | None
+    slow_brokers: Mapping[str, meta.SlowBroker]  # the verdicts of the meta service, by name
 
     @property
     def lease_s(self) -> float:
@@ -74,7 +74,7 @@ class Host(Protocol):
     store: Store
     commit: GroupCommit
     now_s: Callable[[], float]  # monotonic
-    slow_brokers: SlowBrokers  # the leaders add what they measure
+    waits_s: Mapping[str, float]  # how long a commit would wait for each other broker, if known
     space_levels: dict[str, peer.Room]  # the brokers that are short of space, maybe this one too
     freeing_space: set[str]  # the brokers that get data faster than their history goes
     copied_bytes: int  # of the rows in all parts of snapshots; their senders count them

@@ -28,9 +28,9 @@ true although the leader learns late of what the meta service has decided:
 - A replica that has left the set is still *eligible*. So the leader has it removed from that list
   before the next commit, and before a snapshot.
 
-A replica that is much slower than the others (slow_brokers.py) leaves the set while enough others
-work. tests/cluster/scenarios shows, as text that the tests run, what brokers send to each other
-when a replica returns.
+A slow replica is on *standby* where the meta service says so (meta_service/standby.py): it gets
+each entry, but stays out of the set while the other members work. tests/cluster/scenarios shows, as
+text that the tests run, what brokers send to each other when a replica returns.
 """
 
 from __future__ import annotations
@@ -83,6 +83,9 @@ from mq9.v1 import peer_pb2 as peer
 log = logging.getLogger("mq9.cluster")
 
 PROBE_RETRY_S: Final = 1.0
+# A probe waits for the running commit and the next one, and a new probe voids the reply to the
+# last. So a slow replica gets so many times its wait.
+PROBE_WAITS: Final = 3
 SNAPSHOT_RETRY_S: Final = 10.0  # without a reply to a part
 UNREACHABLE_LAG_S_MAX: Final = 0.3  # A member without a link delays commits no longer than this.
 FULL_RETRY_S: Final = 3.0  # between two probes of a replica without free space
@@ -143,7 +146,6 @@ class Leader:
         self.corruption: StorageError | None = None
         self.numbers = count(1)  # of probes and snapshots
         self.snapshots = SnapshotSender(self)
-        self._timed: tuple[int, float] | None = None  # as `Replica.timed`, for the local disk
         self._members: list[Replica] = []  # the replicas that must store an entry to commit it
         self._quickest_commit_s = math.inf  # of an entry, with the present members
         self._last_awaited = ""  # the last member that an entry has waited for, for latency reports
@@ -226,8 +228,6 @@ class Leader:
         previous = shard_log.last
         offset = previous + 1
         self.pending.append(PendingEntry(offset, waiting, rows, size_bytes, now_s))
-        if self._timed is None:
-            self._timed = offset, now_s
         self._add_pending_bytes(size_bytes)
         if not self.replicas:
             shard_log.append_unlogged(batch, staged)
@@ -236,8 +236,6 @@ class Leader:
         message = self._append_message(previous, offset, encode(rows))
         for replica in self.replicas.values():
             if replica.state is _REPLICATE:
-                if replica.timed is None:
-                    replica.timed = offset, now_s
                 self._send_entry(replica, message)
         return offset
 
@@ -268,11 +266,6 @@ class Leader:
         self.local_durable_offset = offset
         if self.pending and offset >= self.pending[0].offset:
             self.pending[offset - self.pending[0].offset].stored_s = now_s
-        if self._timed is not None:
-            timed_offset, closed_s = self._timed
-            if offset >= timed_offset:
-                self.host.slow_brokers.add(self.node, now_s - closed_s)
-                self._timed = None
         self._advance()
 
     def _advance(self) -> None:
@@ -334,7 +327,8 @@ class Leader:
         isr = set(self.view.isr)
         # The meta service may have applied a pending change already, so both sets count.
         requested = self.pending_isr_change.isr if self.pending_isr_change is not None else ()
-        members = isr.union(requested)
+        recalled = (node for node, replica in self.replicas.items() if replica.is_recalled)
+        members = isr.union(requested, recalled)
         self._members = [self.replicas[node] for node in members - {self.node}]
         self._quickest_commit_s = math.inf
         self._isr_size = len(isr)
@@ -411,14 +405,6 @@ class Leader:
             return
         replica.match_offset, replica.rejections = offset, 0
         replica.behind_since_s = now_s
-        if replica.timed is not None:
-            timed_offset, closed_s = replica.timed
-            if offset >= timed_offset:
-                # A replica that is neither in sync nor known as slow is still catching up, so its
-                # delay says nothing of its speed.
-                if replica.is_in_sync or replica.node in self.host.slow_brokers.names:
-                    self.host.slow_brokers.add(replica.node, now_s - closed_s)
-                replica.timed = None
         self._advance()
         if not replica.is_in_sync:
             self._expand_isr(replica)
@@ -690,11 +676,7 @@ class Leader:
             replica = self.replicas.get(node)
             if replica is None or len(isr) <= self.host.min_in_sync():
                 continue
-            gets_no_entries = replica.state in {State.UNREACHABLE, State.FULL}
-            lag_s_max = UNREACHABLE_LAG_S_MAX if gets_no_entries else REPLICA_LAG_S_MAX
-            lag_s = now_s - max(replica.behind_since_s, self._oldest_pending_s(now_s))
-            is_lagging = replica.match_offset < self.log.last and lag_s > lag_s_max
-            if is_lagging or self._is_dispensable(node):
+            if self._delays_commits(replica, now_s) or self._is_dispensable(node):
                 isr.remove(node)
         if len(isr) < len(self.view.isr) and self._request_isr(isr):
             log.info(
@@ -704,14 +686,29 @@ class Leader:
                 list(self.view.isr),
             )
 
+    def _delays_commits(self, replica: Replica, now_s: float) -> bool:
+        """Whether an entry has waited for this replica for too long."""
+        gets_no_entries = replica.state in {State.UNREACHABLE, State.FULL}
+        lag_s_max = UNREACHABLE_LAG_S_MAX if gets_no_entries else REPLICA_LAG_S_MAX
+        lag_s = now_s - max(replica.behind_since_s, self._oldest_pending_s(now_s))
+        return replica.match_offset < self.log.last and lag_s > lag_s_max
+
     def _is_dispensable(self, node: str) -> bool:
-        """Whether a replica is slow or full, and the other members are enough and all work."""
-        is_slow = node in self.host.slow_brokers.names and node not in self.view.adding
-        if not (is_slow or self._is_left_out(node)):
+        """Whether a replica is slow or full, and the other members are enough and all work.
+
+        The meta service checks the other members too, but its verdict can be a second old.
+        """
+        verdict = self.host.session.slow_brokers.get(node)
+        is_spare = verdict is not None and self.slot in verdict.spare_shards
+        if not (is_spare or self._is_left_out(node)):
             return False
         others = [self.replicas[other] for other in self.view.isr if other not in {node, self.node}]
         are_enough = len(others) + 1 >= self.host.min_in_sync()  # The leader counts too.
-        return are_enough and all(other.state is State.REPLICATE for other in others)
+        now_s = self.host.now_s()
+        return are_enough and all(
+            other.state is State.REPLICATE and not self._delays_commits(other, now_s)
+            for other in others
+        )
 
     def _oldest_pending_s(self, now_s: float) -> float:
         """Return when the oldest uncommitted entry was made, or `now_s` if there is none."""
@@ -734,6 +731,7 @@ class Leader:
             self._send_isr_change(self.pending_isr_change)
         for replica in self.replicas.values():
             self._retry(replica, now_s)
+        self._update_recalled(now_s)
         self._shrink_isr(now_s)
         if self._has_eligible:
             self._advance()
@@ -747,6 +745,11 @@ class Leader:
         is_short_of_replicas = now_s >= self._short_since_s + SHORTAGE_WAIT_S
         if is_short_of_replicas and self.pending:
             return True
+        return self.is_stalled()
+
+    def is_stalled(self) -> bool:
+        """Whether an entry has waited for so long that its clients have got an error."""
+        now_s = self.host.now_s()
         return now_s - self._oldest_pending_s(now_s) > UNCOMMITTED_S_MAX
 
     def _choose_log_length(self) -> None:
@@ -766,16 +769,18 @@ class Leader:
 
     def _is_probe_due(self, replica: Replica, now_s: float) -> bool:
         incarnation = self.host.link_incarnation(replica.node)  # 0: there is no link
-        age_s = now_s - replica.since_s
+        age_s, wait_s = now_s - replica.since_s, self.host.waits_s.get(replica.node, 0.0)
         match replica.state:
             case State.UNREACHABLE:
                 return bool(incarnation)
             case State.PROBE:
-                return age_s > PROBE_RETRY_S
+                return age_s > max(PROBE_RETRY_S, PROBE_WAITS * wait_s)
             case State.SNAPSHOT:
                 return age_s > SNAPSHOT_RETRY_S
             case State.REPLICATE:
-                return incarnation != replica.incarnation
+                # Entries for a hung disk would only fill the memory of that broker.
+                hangs = wait_s > UNCOMMITTED_S_MAX and replica not in self._members
+                return hangs or incarnation != replica.incarnation
             case State.FULL:
                 # The time grows, because each rejected commit disturbs all shards of that broker.
                 factor = min(max(replica.rejections - 1, 1), _FULL_RETRY_FACTOR_MAX)
@@ -799,13 +804,50 @@ class Leader:
             return False  # An entry is late.
         if self.pending_isr_change is not None or self._isr_size != 1 + len(self.replicas):
             return False  # The in-sync set is changing, or lacks a replica.
-        if self.host.slow_brokers.names or self.host.space_levels:
+        if self.host.session.slow_brokers or self.host.space_levels:
             return False  # A broker is slow, or short of space.
         return all(
             replica.state is State.REPLICATE
             and replica.incarnation == self.host.link_incarnation(replica.node)
             for replica in self.replicas.values()
         )
+
+    # --- Standby ----------------------------------------------------------------------------------
+
+    def has_on_standby(self, node: str) -> bool:
+        """Whether a slow replica is outside the in-sync set, although it keeps up."""
+        replica = self.replicas.get(node)
+        if replica is None or replica.is_in_sync or node not in self.host.session.slow_brokers:
+            return False
+        if replica.state is not State.REPLICATE or replica.match_offset < self.epoch_start_offset:
+            return False
+        is_behind = replica.match_offset < self.log.last
+        silent_s = self.host.now_s() - replica.behind_since_s if is_behind else 0.0
+        return max(silent_s, self.host.waits_s.get(node, 0.0)) <= REPLICA_LAG_S_MAX
+
+    def _update_recalled(self, now_s: float) -> None:
+        """Let commits wait for the replicas on standby that are needed again.
+
+        A replica joins the set when it has every committed entry. Under steady load, a slow one
+        would never get there.
+        """
+        has_changed = False
+        for node, replica in self.replicas.items():
+            is_recalled = (
+                self.has_on_standby(node)
+                and not self._is_dispensable(node)
+                and not self._delays_commits(replica, now_s)
+            )
+            has_changed |= is_recalled != replica.is_recalled
+            replica.is_recalled = is_recalled
+        if has_changed:
+            self._update_members()
+            self._advance()
+
+    def is_copying_to(self, node: str) -> bool:
+        """Whether this replica is getting a snapshot."""
+        replica = self.replicas.get(node)
+        return replica is not None and replica.state is State.SNAPSHOT
 
     # --- Corruption -------------------------------------------------------------------------------
 

@@ -44,8 +44,7 @@ class Replica:
     probe: int = 0  # the number of the last probe; replies to earlier ones are ignored
     snapshot: SnapshotTransfer | None = None  # in SNAPSHOT only
     interrupted: SnapshotTransfer | None = None  # the last snapshot, until the replica has all data
-    # One entry at a time is timed for slow_brokers.py: its offset, and when it was made.
-    timed: tuple[int, float] | None = None
+    is_recalled: bool = False  # from standby: commits wait for it, so that it can join the set
     # A replica without space has got the deletions up to this entry, and gets the later ones from
     # this time on.
     freed_offset: int = 0
@@ -55,7 +54,6 @@ class Replica:
         """Change the state. An unfinished snapshot is kept, so that it can be resumed."""
         self.state = state
         self.since_s = now_s
-        self.timed = None
         if state is State.SNAPSHOT:
             return
         if state is State.REPLICATE:

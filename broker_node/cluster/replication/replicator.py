@@ -23,7 +23,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 from itertools import chain
 from typing import Final, NamedTuple, Protocol
@@ -42,7 +42,6 @@ from broker_node.cluster.replication.promises import Promises
 from broker_node.cluster.replication.releases import MovedShardDeletions, may_release
 from broker_node.cluster.replication.shard_log import ShardLog
 from broker_node.cluster.replication.shard_logs import ShardLogs
-from broker_node.cluster.replication.slow_brokers import SlowBrokers
 from broker_node.cluster.replication.stored_view import StoredView
 from broker_node.cluster.view import PeerLink
 from broker_node.storage.commit import GroupCommit
@@ -61,9 +60,8 @@ log = logging.getLogger("mq9.cluster")
 TICK_S: Final = 0.1
 REPAIR_S_PER_TICK: Final = 0.1
 OPEN_S_PER_TICK: Final = 0.05
-# Both limits count the periods of slow_brokers.py, which last one second.
-LEFT_OUT_PERIODS_MAX: Final = 10  # without a place in any in-sync set of the other leaders
-ALONE_PERIODS_MAX: Final = 5  # without a link to another broker
+# Ticks without a link to another broker. A busy event loop needs longer for a link, and has fewer.
+ALONE_TICKS_MAX: Final = 50
 # A broker that cannot commit gives up its shards no more often than this.
 HAND_OVER_INTERVAL_S: Final = 30.0
 STORE_VIEW_RETRY_S: Final = 5.0  # A disk that has rejected a commit would reject the next one too.
@@ -83,8 +81,6 @@ class Partitions(Protocol):
     def pause(self, slot: int) -> None: ...
 
     def drop_memory(self, shard: range) -> None: ...
-
-    def takeover_s(self) -> int: ...
 
 
 class _FormerLeader(NamedTuple):
@@ -113,7 +109,7 @@ class Replicator:
         self.now_s = clock.monotonic_s
         self.uncommitted_bytes = 0
         self.copied_bytes = 0  # of rows in the snapshots that this broker has sent
-        self.slow_brokers = SlowBrokers(session.node)
+        self.waits_s: Mapping[str, float] = {}
         self.promises = Promises(session, self.now_s)
         self.space_levels: dict[str, peer.Room] = {}
         self.freeing_space: set[str] = set()
@@ -141,8 +137,7 @@ class Replicator:
         self._primaries: dict[int, tuple[int, str]] = {}  # shard -> newest epoch, and its leader
         self._former_leaders: dict[int, dict[str, _FormerLeader]] = {}  # by shard and name
         self._next_hand_over_s = 0.0
-        self._left_out_periods = 0
-        self._alone_periods = 0
+        self._alone_ticks = 0
         self._repairs: deque[Callable[[], None]] = deque()
         self._repair_s = 0.0  # time spent on repairs since the last tick
         self._open_s = 0.0  # time spent on opening shards since the last tick
@@ -392,41 +387,22 @@ class Replicator:
 
         The clients of the other brokers need these shards too.
         """
-        session = self.session
-        names = data_brokers(session.brokers.values(), session.slots.values()) - {session.node}
-        others = list(filter(self.registered_incarnation, names))
-        is_alone = bool(others) and not any(map(self.link_incarnation, others))
-        self._alone_periods = self._alone_periods + 1 if is_alone else 0
-        if self._alone_periods > ALONE_PERIODS_MAX:
-            self._give_up_slots("this broker reaches no other one", others_min=1)
-
-    def _give_up_slots(self, reason: str, others_min: int) -> None:
-        """Let other brokers lead, if some shard has at least `others_min` in-sync followers."""
+        self._alone_ticks = self._alone_ticks + 1 if self.leaders and self._is_alone() else 0
+        if self._alone_ticks <= ALONE_TICKS_MAX:
+            return
         for leader in self.leaders.values():
-            if len(leader.view.isr) > others_min:
-                self._let_others_lead(leader.view, reason)
+            if len(leader.view.isr) > 1:
+                self._let_others_lead(leader.view, "this broker reaches no other one")
                 return
 
-    def _hand_over_if_slow(self) -> None:
-        """Give up all shards if this broker is much slower than the others.
-
-        Sometimes only the other leaders can see that: then none of them has this broker in an
-        in-sync set. A long takeover makes the successor slow too, so this broker must first have
-        been slow for as long as a takeover would last.
-        """
-        node, patience = self.session.node, self._partitions.takeover_s()
-        followed_isrs = [
-            slot.isr
-            for slot in self.session.slots.values()
-            if slot.primary not in {"", node} and node in slot.replicas
-        ]
-        is_in_no_isr = bool(followed_isrs) and not any(node in isr for isr in followed_isrs)
-        # A full disk is another reason.
-        is_left_out = is_in_no_isr and node not in self.space_levels
-        self._left_out_periods = self._left_out_periods + 1 if is_left_out else 0
-        is_slow_for_others = self._left_out_periods > LEFT_OUT_PERIODS_MAX + patience
-        if self.slow_brokers.is_slow_for(node, patience) or is_slow_for_others:
-            self._give_up_slots("this broker is much slower than the others", self.min_in_sync())
+    def _is_alone(self) -> bool:
+        """Whether other data brokers run, and this one has a link to none of them."""
+        session = self.session
+        if any(node in self._links for each in self.leaders.values() for node in each.view.isr):
+            return False  # This is usual, and saves the look at all slots.
+        names = data_brokers(session.brokers.values(), session.slots.values()) - {session.node}
+        others = list(filter(self.registered_incarnation, names))
+        return bool(others) and not any(map(self.link_incarnation, others))
 
     def _give_up_entries(self, leader: Leader) -> None:
         """Let a full replica win the next election, so that it undoes the entries that it lacks.
@@ -762,10 +738,7 @@ class Replicator:
             self._store_view()
         self._run_repairs()
         self.promises.tick(self._links)
-        # `update` is true once per period.
-        if self.leaders and self.slow_brokers.update(self.now_s(), self.min_in_sync()):
-            self._hand_over_if_alone()
-            self._hand_over_if_slow()
+        self._hand_over_if_alone()
         for leader in list(self.leaders.values()):
             waits_in_vain = leader.tick()
             if waits_in_vain:

@@ -191,7 +191,7 @@ class SnapshotSender:
             return f"history is being deleted for the disk of {node}", True
         if replica.snapshot is not None:
             return ("the copy rate is limited", True) if replica.snapshot.is_unsent else ("", False)
-        if node in self._host.slow_brokers.names:
+        if node in self._host.session.slow_brokers:
             return f"{node} is much slower than the other brokers", False
         if not self._host.may_send_snapshot(node):
             return "other copies come first", True

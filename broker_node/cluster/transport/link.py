@@ -62,7 +62,7 @@ _TAGS: Final = {
     for field in PeerBatch.DESCRIPTOR.fields
     if field.is_repeated
 }
-_REPLICATION: Final = frozenset(("appends", "acks", "copies", "releases", "promises"))
+_REPLICATION: Final = frozenset(("appends", "acks", "copies", "releases", "promises", "pings"))
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 

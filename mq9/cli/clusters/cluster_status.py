@@ -26,6 +26,7 @@ from mq9.meta.data_brokers import data_brokers
 from mq9.meta.jobs import stalled_text
 from mq9.meta.missing_brokers import rebuild_text
 from mq9.meta.shards import shard_of, shards_in
+from mq9.meta.slow_brokers import lagging_replicas, slow_text
 from mq9.meta.summary import Share, Summary, shortage, summary
 from mq9.meta.upgrade import upgrade_text
 from mq9.meta.zones import zone_warnings
@@ -102,6 +103,7 @@ class ClusterStatus:
     missing_brokers: list[meta.MissingBroker] = field(default_factory=list)
     # What meta nodes wait for, also those that are not members.
     meta_waits: list[str] = field(default_factory=list)
+    slow_brokers: list[meta.SlowBroker] = field(default_factory=list)
 
     @classmethod
     async def read(cls, session: ClusterSession) -> ClusterStatus:
@@ -137,6 +139,7 @@ class ClusterStatus:
             meta_followers=frozenset(known.connected),
             missing_brokers=list(known.missing_brokers),
             meta_waits=waits,
+            slow_brokers=list(known.slow_brokers),
         )
 
     @property
@@ -161,6 +164,16 @@ class ClusterStatus:
     def full_disks(self) -> list[str]:
         """The running brokers whose disk is full."""
         return sorted(node for node, each in self._running_heartbeats().items() if each.disk_full)
+
+    @property
+    def lagging_slots(self) -> int:
+        """The number of slots with a replica that is neither in sync nor on standby."""
+        return sum(bool(lagging_replicas(slot, self.slow_brokers)) for slot in self.view.slots)
+
+    @property
+    def stalled_slots(self) -> int:
+        """The number of slots whose leaders have confirmed no change for seconds."""
+        return sum(each.health.stalled_slots for each in self._running_heartbeats().values())
 
     @property
     def cuts(self) -> list[str]:
@@ -241,6 +254,8 @@ class ClusterStatus:
             yield "the meta service is being rebuilt: start the brokers with their data"
         if count := len(self.summary.not_writable):
             yield f"{count} slots accept no messages"
+        if count := self.stalled_slots:
+            yield f"{count} slots confirm no changes: see /healthz of their replicas"
         if too_few := shortage(view.config, view.brokers, view.slots):
             yield too_few
         if count := len(self.summary.lost):
@@ -262,7 +277,8 @@ class ClusterStatus:
             yield f"meta nodes do not answer: {', '.join(unreachable)}"
         if strays := self.stray_meta_nodes():
             yield strays
-        if count := len(self.summary.under_replicated):
+        yield from (slow_text(each) for each in self.slow_brokers if each.is_hung)
+        if count := self.lagging_slots:
             yield f"{count} slots have a replica that is not in sync"
 
     def _other_problems(self) -> Iterator[str]:
@@ -293,9 +309,11 @@ class ClusterStatus:
 
     def _verdict(self) -> str:
         """Return the first line of the text: the problems, or that the cluster is healthy."""
-        upgrade = [self.upgrade] if self.upgrade else []
+        # These need no hurry: the cluster does without a slow broker, and an upgrade will end.
+        notes = [slow_text(each) for each in self.slow_brokers if not each.is_hung]
+        notes += [self.upgrade] if self.upgrade else []
         if problems := self.problems():
-            return output.Problem("; ".join(problems + upgrade))
+            return output.Problem("; ".join(problems + notes))
         if not self.view.brokers:
             return "no broker has joined the cluster"
         config = self.view.config
@@ -305,7 +323,7 @@ class ClusterStatus:
             parts.append(f"brokers without storage: {others}")
         if self.jobs:
             parts.append(f"jobs that have not ended: {len(self.jobs)}")
-        return "; ".join(parts + upgrade)
+        return "; ".join(parts + notes)
 
     def print(self, *, as_json: bool, with_slots: bool, all_groups: bool) -> None:
         """Print the status. Without `all_groups`, only the groups with the largest lag."""
@@ -338,6 +356,7 @@ class ClusterStatus:
             "shards": shards,
             "jobs": [job_fields(each) for each in self.jobs],
             "missing_brokers": [_missing_broker_fields(each) for each in self.missing_brokers],
+            "slow_brokers": [_slow_broker_fields(each) for each in self.slow_brokers],
             "upgrade": self.upgrade,
             "zone_warnings": zone_warnings(self.view),
         }
@@ -558,6 +577,10 @@ def job_fields(job: meta.Job) -> dict[str, Any]:
 
 def _missing_broker_fields(broker: meta.MissingBroker) -> dict[str, Any]:
     return {name: getattr(broker, name) for name in ("node", "rebuild", "text", "missing_s")}
+
+
+def _slow_broker_fields(broker: meta.SlowBroker) -> dict[str, Any]:
+    return {"node": broker.node, "hung": broker.is_hung, "text": slow_text(broker)}
 
 
 def _job_row(job: meta.Job) -> list[object]:

@@ -295,19 +295,23 @@ async def _count_lag(
 
 @command(app, "cluster")
 async def cluster(session: ClusterSession) -> None:
-    """Check a cluster: critical if slots accept no messages or a disk is full, warning if a broker,
-    a replica, a link or a meta node is missing, if a job makes no progress, or if a clock is
-    wrong."""
+    """Check a cluster: critical if slots accept or confirm no messages, or a disk is full; warning
+    if a broker, a replica, a link or a meta node is missing, if a disk hangs, if a job makes no
+    progress, or if a clock is wrong.
+
+    It also names a slow broker.
+    """
     # These modules need gRPC.
     from mq9.cli.clusters.cluster_status import UNREACHABLE, ClusterStatus  # noqa: PLC0415
     from mq9.meta.jobs import stalled  # noqa: PLC0415
     from mq9.meta.missing_brokers import rebuild_text  # noqa: PLC0415
+    from mq9.meta.slow_brokers import slow_text  # noqa: PLC0415
 
     with _probe(session, "cluster") as result:
         status = await ClusterStatus.read(session)
         result.measure("not_writable", len(status.summary.not_writable), "", critical=0)
         result.measure("without_primary", len(status.summary.without_primary), "", critical=0)
-        result.measure("under_replicated", len(status.summary.under_replicated), "", warning=0)
+        result.measure("under_replicated", status.lagging_slots, "", warning=0)
         result.measure("fenced", status.fenced, "", warning=0)
         unreachable = sum(node["role"] == UNREACHABLE for node in status.meta_nodes)
         result.measure("meta_unreachable", unreachable, "", warning=0)
@@ -317,6 +321,11 @@ async def cluster(session: ClusterSession) -> None:
         result.measure("brokers", len(status.storing) - status.fenced, "")
         result.measure("cuts", len(status.cuts), "")
         result.measure("unlinked", len(status.unlinked), "")
+        result.measure("stalled_slots", status.stalled_slots, "", critical=0)
+        result.measure("slow_brokers", len(status.slow_brokers), "")
+        for slow in status.slow_brokers:
+            # A broker that is only slow has all data, so it must not stop a rollout.
+            result.worsen(WARNING if slow.is_hung else OK, slow_text(slow))
         for broker in status.missing_brokers:
             result.worsen(WARNING, rebuild_text(broker))
         for problem in status.link_problems():

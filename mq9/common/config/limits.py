@@ -1131,6 +1131,8 @@ COPIES_PER_PEER_MAX: Final = 4
 CLOCK_RATES: Final = 1.1
 # a replica leaves the in-sync set if it acknowledges nothing for this long
 REPLICA_LAG_S_MAX: Final = 2.0
+# a broker that uses a whole core can delay a reply or a commit for so long without being slow
+BUSY_DELAY_S: Final = 0.3
 # a broker pauses its commits for a backup; less than the lag, so that it stays in sync
 BACKUP_PAUSE_S_MAX: Final = 1.5
 # after this time without enough replicas, waiting clients receive an error and can retry
