@@ -99,7 +99,7 @@ class Health:
 
     @property
     def wants_probes(self) -> bool:
-        """Whether idle brokers must measure their disks, because a verdict may rest on old times."""
+        """Whether idle brokers must measure their disks, as a verdict may rest on old times."""
         return any(each.is_late for each in self._conditions.values())
 
     def update(self, view: View, now_s: float) -> None:

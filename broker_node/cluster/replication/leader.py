@@ -83,9 +83,9 @@ from mq9.v1 import peer_pb2 as peer
 log = logging.getLogger("mq9.cluster")
 
 PROBE_RETRY_S: Final = 1.0
-# A probe waits for the running commit and the next one, and a new probe voids the reply to the
-# last. So a slow replica gets so many times its wait.
-PROBE_WAITS: Final = 3
+# A message waits for the running commit, and then for its own. So a slow disk gets so many times
+# its wait, before a probe is repeated or a member is removed.
+COMMIT_WAITS: Final = 3
 SNAPSHOT_RETRY_S: Final = 10.0  # without a reply to a part
 UNREACHABLE_LAG_S_MAX: Final = 0.3  # A member without a link delays commits no longer than this.
 FULL_RETRY_S: Final = 3.0  # between two probes of a replica without free space
@@ -689,7 +689,9 @@ class Leader:
     def _delays_commits(self, replica: Replica, now_s: float) -> bool:
         """Whether an entry has waited for this replica for too long."""
         gets_no_entries = replica.state in {State.UNREACHABLE, State.FULL}
-        lag_s_max = UNREACHABLE_LAG_S_MAX if gets_no_entries else REPLICA_LAG_S_MAX
+        # If the disk here is just as slow, commits would gain nothing without the replica.
+        patience_s = max(REPLICA_LAG_S_MAX, COMMIT_WAITS * self.host.commit.wait_s())
+        lag_s_max = UNREACHABLE_LAG_S_MAX if gets_no_entries else patience_s
         lag_s = now_s - max(replica.behind_since_s, self._oldest_pending_s(now_s))
         return replica.match_offset < self.log.last and lag_s > lag_s_max
 
@@ -774,7 +776,8 @@ class Leader:
             case State.UNREACHABLE:
                 return bool(incarnation)
             case State.PROBE:
-                return age_s > max(PROBE_RETRY_S, PROBE_WAITS * wait_s)
+                # A new probe voids the reply to the last one.
+                return age_s > max(PROBE_RETRY_S, COMMIT_WAITS * wait_s)
             case State.SNAPSHOT:
                 return age_s > SNAPSHOT_RETRY_S
             case State.REPLICATE:
