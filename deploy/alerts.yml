@@ -263,6 +263,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "clients of {{ $labels.instance }} send wrong credentials"
+      - alert: Mq9BrokerSlow
+        expr: mq9_cluster_slow == 1 or mq9_commit_stuck_seconds > 5
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is much slower than its peers, or its disk hangs: see `mq9 check cluster` and its /healthz"
       - alert: Mq9SlowCommits
         expr: histogram_quantile(0.99, sum by (namespace, instance, le) (rate(mq9_commit_sync_seconds_bucket[5m]))) > 0.25
         for: 10m

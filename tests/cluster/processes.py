@@ -49,6 +49,9 @@ SLOTS: Final = 32  # enough for three brokers, and faster than the default of 25
 DEFAULT_TIMES: Final[dict[str, Any]] = {
     name: FIELDS[name].default for name in ("heartbeat_s", "lease_s", "session_s")
 }
+# Cloud volumes make a broker commit on a thread, and the disks of test machines rarely do. So every second broker does, unless
+# this variable names one way for all of them.
+COMMIT: Final = os.environ.get("MQ9_TEST_COMMIT", "")
 CLIENT_PORT, PEER_PORT, MONITOR_PORT = 4222, 9324, 8222  # if each process has its own host
 
 
@@ -122,6 +125,7 @@ class Cluster:
             "monitor_host": host,
             "monitor_port": ports[2],
             "open": self.network is not None,
+            "commit": COMMIT or ("thread" if len(self.brokers) % 2 else "auto"),
             **self._settings,
             **more,
         }

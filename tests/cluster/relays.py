@@ -5,12 +5,20 @@ from __future__ import annotations
 import asyncio
 import threading
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Self
 
 from tests.support.real_time import pause_for
 
 HOST = "127.0.0.1"
+
+
+@dataclass
+class LongLink:
+    """Its round trip may grow while it is in use. A shorter one would reorder the data."""
+
+    round_trip_s: float
 
 
 class Relays:
@@ -40,9 +48,11 @@ class Relays:
         exceptions = ("no_proxy", "NO_PROXY", "no_grpc_proxy")
         return dict.fromkeys(names, url) | dict.fromkeys(exceptions, "")
 
-    def long_link(self, port: int, target_port: int, round_trip_s: float) -> None:
+    def long_link(self, port: int, target_port: int, round_trip_s: float) -> LongLink:
         """The handshake of TCP takes one round trip, and each piece of data half of one."""
-        self._listen(partial(self._relay, target_port, round_trip_s), port)
+        link = LongLink(round_trip_s)
+        self._listen(partial(self._relay, target_port, link), port)
+        return link
 
     def _listen(self, accept, port: int) -> int:
         async def serve(reader, writer) -> None:
@@ -59,24 +69,24 @@ class Relays:
         self.proxy_requests.append(await reader.readline())
         writer.write(b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n")
 
-    async def _relay(self, target_port: int, round_trip_s: float, reader, writer) -> None:
-        await pause_for(round_trip_s)
+    async def _relay(self, target_port: int, link: LongLink, reader, writer) -> None:
+        await pause_for(link.round_trip_s)
         from_target, to_target = await asyncio.open_connection(HOST, target_port)
         self._writers.append(to_target)
         await asyncio.gather(
-            self._carry(reader, to_target, round_trip_s / 2),
-            self._carry(from_target, writer, round_trip_s / 2),
+            self._carry(reader, to_target, link),
+            self._carry(from_target, writer, link),
         )
 
-    async def _carry(self, reader, writer, delay_s: float) -> None:
+    async def _carry(self, reader, writer, link: LongLink) -> None:
         def deliver(data: bytes) -> None:
             if not writer.is_closing():
                 writer.write(data)
 
         with suppress(OSError):
             while data := await reader.read(65536):
-                self._loop.call_later(delay_s, deliver, data)
-        await pause_for(delay_s)
+                self._loop.call_later(link.round_trip_s / 2, deliver, data)
+        await pause_for(link.round_trip_s / 2)
         writer.close()
 
     async def _close(self) -> None:

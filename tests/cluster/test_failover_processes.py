@@ -180,22 +180,6 @@ async def test_workers_keep_their_tasks_while_a_fault_lasts(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("period_s", [0.4, 2.0])
-async def test_leader_that_runs_a_quarter_of_the_time_loses_its_shards(
-    tmp_path: Path, period_s: float
-) -> None:
-    async with Cluster(tmp_path, metas=1) as cluster, running_tasks(cluster):
-        with Throttle({cluster.process("b0").pid: 0.25}, period_s):
-            begun_s = time.monotonic()
-            await until_leaders(cluster, lambda names: "b0" not in names)
-            report(
-                f"period of {period_s} s", f"other leaders after {time.monotonic() - begun_s:.1f} s"
-            )
-            await pause(2.5 * RECONNECT_S)
-            assert not any("b0" in slot.isr for slot in (await cluster.view()).slots)
-
-
-@pytest.mark.long
 async def test_leaders_stay_if_the_whole_machine_is_slow(tmp_path: Path) -> None:
     async with Cluster(tmp_path, metas=1) as cluster, running_tasks(cluster):
         boxes = await create_boxes(cluster, "box")

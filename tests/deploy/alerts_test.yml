@@ -15,6 +15,9 @@ tests:
       - { series: 'mq9_cluster_slots_led{instance="b2"}', values: "85x3 10x20" }
       - { series: 'mq9_cluster_slots_led{instance="b3"}', values: "85x3 6x20" }
       - { series: 'mq9_cluster_lease{instance="b1"}', values: "1x3 0x20" }
+      - { series: 'mq9_cluster_slow{instance="b1"}', values: "0x3 1x20" }
+      - { series: 'mq9_commit_stuck_seconds{instance="b2"}', values: "0x3 60+60x20" }
+      - { series: 'mq9_commit_stuck_seconds{instance="b3"}', values: "0.5x20" }
       - { series: 'mq9_tasks_failed_total{instance="b1"}', values: "7x10 8x10" }
       - { series: 'mq9_mailboxes_unread{instance="b1"}', values: "0x3 2x90" }
       - { series: 'mq9_mailboxes_almost_full{instance="b1"}', values: "0x3 1x20" }
@@ -64,6 +67,7 @@ tests:
           - { labels: '{alertname="Mq9MqttQueuesDrop"}', value: 1 }
           - { labels: '{alertname="Mq9AuthenticationFailures"}', value: 1 }
           - { labels: '{alertname="Mq9SlowCommits"}', value: 1 }
+          - { labels: '{alertname="Mq9BrokerSlow"}', value: 2 }
       - expr: 'count by (alertname) (ALERTS{alertstate="firing", alertname="Mq9LeadersUneven"})'
         eval_time: 22m
         exp_samples: [{ labels: '{alertname="Mq9LeadersUneven"}', value: 1 }]

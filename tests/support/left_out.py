@@ -86,7 +86,6 @@ LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
         "test_both_releases_copy_shards_to_each_other",
         "test_upgrade_with_the_brokers_first_loses_nothing",
     ),
-    "tests/cluster/test_starvation.py": ("test_cluster_does_not_wait_for_one_slow_disk",),
     "tests/cluster/test_transfer_processes.py": (
         "test_dead_letter_without_a_confirmation_arrives_once",
         "test_repeated_dead_letters_are_detected",

@@ -61,7 +61,7 @@ TICK_S: Final = 0.1
 REPAIR_S_PER_TICK: Final = 0.1
 OPEN_S_PER_TICK: Final = 0.05
 # Ticks without a link to another broker. A busy event loop needs longer for a link, and has fewer.
-ALONE_TICKS_MAX: Final = 50
+ALONE_TICKS_MAX: Final = 60
 # A broker that cannot commit gives up its shards no more often than this.
 HAND_OVER_INTERVAL_S: Final = 30.0
 STORE_VIEW_RETRY_S: Final = 5.0  # A disk that has rejected a commit would reject the next one too.

@@ -242,7 +242,7 @@ async def test_nothing_changes_if_all_disks_are_slow(cluster: Cluster, fsync_s: 
 @simulated
 async def test_nobody_is_demoted_if_all_disks_hang(cluster: Cluster) -> None:
     await started(cluster)
-    before = versions(cluster)
+    before = [slot.epoch for slot in cluster.slots()]
     for name in NAMES:
         cluster[name].disk.fsync_s = math.inf
     await cluster.pause(8)
@@ -253,7 +253,7 @@ async def test_nobody_is_demoted_if_all_disks_hang(cluster: Cluster) -> None:
         cluster[name].disk.fsync_s = FSYNC_S
     await cluster.pause(5)
     assert cluster.is_whole()
-    assert versions(cluster) == before
+    assert [slot.epoch for slot in cluster.slots()] == before
 
 
 @simulated
