@@ -136,14 +136,7 @@ class BrokerSession:
         self._offset_reporter = OffsetReporter(self.client, self.slots)
         self.on_floors_changed = self._offset_reporter.on_floors_changed
         self._lag_reporter = lag_reporter
-        self._has_archive_problem = storage.has_archive_problem
-        self._stuck_s = storage.stuck_s
-        # The owner replaces this function (broker_health.py). Replies bring the next two values.
-        self.report_health: Callable[[], meta.HealthReport] = meta.HealthReport
-        self.slow_brokers: Mapping[str, meta.SlowBroker] = {}
-        self.wants_probes = False
-        # Returns the state of the peers for heartbeats. Federation replaces this function.
-        self.other_clusters: Callable[[], list[PeerStatus]] = list
+        self._storage = storage
         self._events = events
         self._settings = settings
         self._clock = clock
@@ -160,13 +153,7 @@ class BrokerSession:
         self.lease_lasts = self._lease.lasts
         self.has_meta_lease = self._lease.is_from_meta
         self.is_renewal_late = self._lease.is_late
-        self._lost_brokers: list[str] = []
-        self._recently_linked: set[str] = set()
-        # The running brokers that have lost this one, as it has lost them.
-        self.cut_from: set[str] = set()
-        self.wants_census = False  # The meta leader asks for `slot_sizes`, which the owner sets.
-        self.slot_sizes: Mapping[int, SlotSize] = {}
-        self.plan_notices = PlanNotices(clock.monotonic_s)
+        self._prepare_heartbeats()
         self._must_reregister = False
         self._is_registering = False
         # Set when the session has ended, or when the heartbeat has urgent news.
@@ -180,6 +167,22 @@ class BrokerSession:
         self._runner: asyncio.Task[None] | None = None  # runs while the session lasts
         self._requests: set[asyncio.Task[None]] = set()
         self._unconfirmed: list[tuple[int, Done]] = []  # see `_confirm_changes`
+
+    def _prepare_heartbeats(self) -> None:
+        """Set what heartbeats report, and what their replies bring, to its first value."""
+        self._lost_brokers: list[str] = []
+        self._recently_linked: set[str] = set()
+        self.slot_sizes: Mapping[int, SlotSize] = {}  # The owner sets them while `wants_census`.
+        # Federation and broker_health.py replace these functions.
+        self.other_clusters: Callable[[], list[PeerStatus]] = list
+        self.report_health: Callable[[], meta.HealthReport] = meta.HealthReport
+
+        # The running brokers that have lost this one, as it has lost them.
+        self.cut_from: set[str] = set()
+        self.wants_census = False
+        self.slow_brokers: Mapping[str, meta.SlowBroker] = {}
+        self.wants_probes = False
+        self.plan_notices = PlanNotices(self._clock.monotonic_s)
 
     async def start(
         self, peer_address: str, client_address: str, wait: StartWait | None = None
@@ -491,7 +494,7 @@ class BrokerSession:
             release=__version__,
             free_bytes=free_bytes,
             groups=[meta.GroupLag(**each._asdict()) for each in self._lag_reporter.worst()],
-            archive_fails=self._has_archive_problem(),
+            archive_fails=self._storage.has_archive_problem(),
             disk_full=self._lag_reporter.is_disk_full,
             used_bytes=self._lag_reporter.used_bytes,
             spare_bytes=self._lag_reporter.spare_bytes,
@@ -516,7 +519,7 @@ class BrokerSession:
         request.clock_ms = self.time.clock_ms()
         request.time_ms = self.time.time_ms()
         request.time_doubt_ms = self.time.doubt_ms
-        request.health.stuck_s = self._stuck_s()  # An inline commit blocks the event loop.
+        request.health.stuck_s = self._storage.stuck_s()  # An inline commit blocks the event loop.
         if self.feature_level >= PROMISES:
             request.lease_ms = round(self._lease.next_length_s() * 1000)
 
