@@ -3,7 +3,7 @@
     python -m bench.amqp [--nodes 1 3] [--seconds 0.8] [--rounds 3] [--only SYSTEM] [-k consumer]
 
 Each node has one publisher, so the place of the leader favours neither system. A publisher has the given number of unconfirmed
-messages of 256 bytes. With three nodes, each queue has three replicas. The systems take turns, and have their default settings.
+messages of 256 bytes. With three nodes, each queue has three replicas. The systems alternate, and have their default settings.
 Printed are medians: messages per second, and the processor time of all servers and of the client for each message.
 """
 

@@ -2,7 +2,7 @@
 
     python -m bench.audit [--seconds 1] [--rounds 7]
 
-The brokers are measured in turn, so that other programs disturb both. Printed are medians of the processor time of the broker
+The brokers are measured alternately, so that other programs disturb both. Printed are medians of the processor time of the broker
 for 100,000 messages, and the size of the log on the disk.
 """
 

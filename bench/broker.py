@@ -2,7 +2,7 @@
 
     python -m bench.broker [--seconds 2] [--rounds 3] [--size 256] [--only js] [--json]
 
-Three servers are measured in turn, case by case, so that what the machine does meanwhile falls on all of them:
+Three servers are measured alternately, case by case, so that what the machine does meanwhile falls on all of them:
 
     mq9                 `mq9 server`: every answer after an fsync
     jetstream always    nats-server with sync_interval: always, the same promise

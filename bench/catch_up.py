@@ -62,7 +62,7 @@ def _write(cluster: Mq9Cluster, load: Load, boxes: list[Box], amount: int, size:
     messages = failures = 0
     part = boxes
     while messages * size < amount:
-        # each connection has one mailbox in a run: take turns
+        # each connection has one mailbox in a run: alternate
         part = [*part[CONNECTIONS:], *part[:CONNECTIONS]]
         placed = cluster.placed(part[:CONNECTIONS])
         ports = ",".join(str(box.ports["leader"]) for box in placed)

@@ -3,7 +3,7 @@
     python -m bench.celery_tasks [--tasks 3000] [--rounds 3] [--only rates|kills] [--json]
 
 It needs redis-server and the Python package `redis`. One server is the broker and stores the results. Celery has its default
-settings, one sender and one worker with two processes. The systems take turns in each round, and the table has the medians.
+settings, one sender and one worker with two processes. The systems alternate in each round, and the table has the medians.
 
     mq9            a task is on disk when `delay` returns
     redis          the default settings of the program: a snapshot after a minute at the earliest

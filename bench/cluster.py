@@ -12,13 +12,13 @@ sync_interval: always, one at a time. The processor time is that of all servers,
     exchange   a question and its answer between pairs of these agents: two SENDs and two ACKs. The requests for messages
                stay open: a window in mq9, as in its SDKs, and a large batch in JetStream
 
-In the part `mailbox`, two clusters run at once and take turns, case by case, so that other work of the machine affects both:
+In the part `mailbox`, two clusters run at once and alternate, case by case, so that other work of the machine affects both:
 
     mq9         three meta nodes and three brokers; every answer after an fsync on all replicas in sync, of which two must be
     jetstream   three nats-servers with sync_interval: always and streams of three replicas: an answer after an fsync on two
 
 Each is loaded through the node that leads the mailbox (stream, consumer) and through another one. A case is `connections x
-outstanding requests`; those `of 8` go to eight mailboxes (streams) that all nodes lead in turn, each connection to one of
+outstanding requests`; those `of 8` go to eight mailboxes (streams) that all nodes lead round-robin, each connection to one of
 them. SEND is a request that is answered when the message is stored; FETCH+ACK reads what SEND stored, in batches of 100, each
 confirmed and the confirmation answered.
 

@@ -2,7 +2,7 @@
 
     python -m bench.lockstep [--brokers 3 6 12] [--workloads send tasks ...] [--profile FILE] [--moved]
 
-The brokers take turns in one process (lockstep_cluster.py), so the counts do not depend on the machine. The processor time
+The brokers alternate in one process (lockstep_cluster.py), so the counts do not depend on the machine. The processor time
 leaves out sockets and the meta service. The load is the same for each size, and the clients are spread over all brokers.
 
 send, send-1    64 clients with 16 open SENDs each, with ids and 256 bytes, to 1,000 mailboxes or to one
@@ -38,7 +38,7 @@ from mq9.common.process.garbage import COLLECTOR
 MAILBOXES: Final = 1000
 WORKERS: Final = 30
 PAYLOAD: Final = b"x" * 256
-STEP_S: Final = 5e-6  # the clock also moves in a turn that completes nothing
+STEP_S: Final = 5e-6  # the clock also moves in an iteration that completes nothing
 IDLE_STEPS_MAX: Final = 100_000
 
 

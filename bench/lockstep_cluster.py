@@ -1,4 +1,4 @@
-"""Real brokers in one process, which take turns: sessions, routing, links, replication, journal and LMDB.
+"""Real brokers in one process, which alternate: sessions, routing, links, replication, journal and LMDB.
 
 Calls replace the sockets, a fixed view replaces the meta service, and the caller moves the clock.
 """
@@ -37,7 +37,7 @@ class Member:
 
     def __init__(self, name: str, directory: Path, clock: ManualClock) -> None:
         self.loop = ManualLoop(clock)
-        self.input: list[Callable[[], None]] = []  # what has arrived since its last turn
+        self.input: list[Callable[[], None]] = []  # what has arrived since its last iteration
         self.links: dict[str, BrokerLink] = {}
         self.link = self.links.get
         self.batches = 0  # that it has received on links
@@ -169,7 +169,7 @@ class LockstepCluster:
     def __init__(self, directory: Path, brokers: int, slots: int) -> None:
         self.clock = ManualClock()
         self.output: list[Callable[[], None]] = []  # what the clients have not read yet
-        self.profile: cProfile.Profile | None = None  # gets only the turns of the brokers
+        self.profile: cProfile.Profile | None = None  # gets only the iterations of the brokers
         self._used_s = 0.0
         view = _view(brokers, slots)
         self.members = [Member(broker.id, directory, self.clock) for broker in view.brokers]
@@ -188,7 +188,7 @@ class LockstepCluster:
         )
 
     def step(self) -> None:
-        """The next broker has its turn, and then the clients react."""
+        """The next broker runs one iteration, and then the clients react."""
         member, started_s = next(self._rotation), time.process_time()
         if self.profile is None:
             member.run_iteration()

@@ -2,7 +2,7 @@
 
     python -m bench.mailboxes [--seconds 2] [--rounds 3] [--only SYSTEM ...] [--slots 256] [--requests 16]
 
-64 clients have 16 requests each, and are connected to all brokers in turn. Printed are medians: messages per second, and the
+64 clients have 16 requests each, and are connected to all brokers round-robin. Printed are medians: messages per second, and the
 processor time of all processes for 100,000 messages of 256 bytes, without the time that they need at rest.
 
 `access`, `audit` and `traces` are one broker with access control, an audit log, or tracing. With the last one, each message with

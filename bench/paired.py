@@ -3,7 +3,7 @@
     python -m bench.paired [--release 0.7] [--rounds 10] [--only server|cluster]
 
 Each round starts new servers of both versions, each with a client of its own version. The versions
-take turns with the same work, so that a change in the speed of the machine affects both. Times are
+alternate with the same work, so that a change in the speed of the machine affects both. Times are
 microseconds for one operation. A ratio below 1 means that this checkout needs less CPU time, and
 the figure after it is its standard error over the rounds. The command needs Linux.
 """
@@ -109,7 +109,7 @@ def mean_cost(costs: list[Cost]) -> Cost:
 def measure_round(
     checkout: Path, release: Path, place: str, directory: Path, number: int
 ) -> list[Pair]:
-    """The costs of each row on new servers. The versions take turns to start and to run first."""
+    """The costs of each row on new servers. The versions alternate in starting and running first."""
     orders = (checkout, release), (release, checkout)
     pairs = []
     with ExitStack() as stack:

@@ -2,7 +2,7 @@
 
     python -m bench.push [--subscribers 100] [--messages 300] [--rate 20] [--json]
 
-Three ways, measured in turn in one run, with the same client (one Python process, so a floor is part of every figure):
+Three ways, measured alternately in one run, with the same client (one Python process, so a floor is part of every figure):
 
     mq9 one mailbox      every subscriber gets every message; it is on disk before the first of them does
     mq9 one each         every subscriber has a mailbox of its own, and the messages go round

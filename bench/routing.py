@@ -5,10 +5,10 @@
 
 Each cell has three percentages: of the requests that an agent can serve, those that reach it and
 those that reach another one; and of the other requests, those that are delivered nevertheless.
-The rows for each min_confidence are the curve of this trade-off. Equally fit agents take turns, as
+The rows for each min_confidence are the curve of this trade-off. Equally fit agents alternate, as
 under load. The rows of semantic-router need `pip install semantic-router`.
 
-The last rows take each agent out in turn, and repeat the requests that have reached it. They have
+The last rows take each agent out one after another, and repeat the requests that have reached it. They have
 the percentage that then goes to another agent: while the agent is absent, after it has unregistered,
 and if the broker has no card of it. A judge takes no part in these rows.
 """

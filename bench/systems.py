@@ -40,7 +40,7 @@ class System(Protocol):
         ...
 
     def boxes(self, count: int) -> list[Box]:
-        """New mailboxes, led by all nodes in turn."""
+        """New mailboxes, led by all nodes round-robin."""
         ...
 
     def add_readers(self, boxes: list[Box]) -> list[Box]:
@@ -80,7 +80,7 @@ def ask(port: int, subject: str, body: dict[str, Any]) -> dict[str, Any] | None:
 
 
 def attempts(what: str, deadline_s: float = READY_S) -> Iterator[None]:
-    """Loop over this until it is done: a pause between two turns, and LoadFailed when it takes too long."""
+    """Loop over this until it is done: a pause between two passes, and LoadFailed when it takes too long."""
     until_s = time.monotonic() + deadline_s
     while time.monotonic() < until_s:
         yield

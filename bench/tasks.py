@@ -5,7 +5,7 @@
 mq9 is measured in two ways. In the first, the caller submits all tasks and then reads their results. In the second, 50 tasks are
 open at once, and each one is timed from `submit` to its result. The processor time is that of all threads of each process.
 
-With `--celery`, Celery and Redis are measured in the first way, in turn with mq9. PYTHON is an interpreter with the package
+With `--celery`, Celery and Redis are measured in the first way, alternating with mq9. PYTHON is an interpreter with the package
 `celery[redis]`, and `redis-server` must be installed. Redis writes each change to the disk before it replies, as mq9 does
 (`appendfsync always`), and Celery acknowledges a task after its work (`acks_late`).
 """

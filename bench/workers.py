@@ -2,7 +2,7 @@
 
     python -m bench.workers [--seconds 2] [--rounds 5] [--exchanges]
 
-The three are measured in turn, so that other programs disturb all of them. Printed are medians of the processor time of all
+The three are measured alternately, so that other programs disturb all of them. Printed are medians of the processor time of all
 processes for 100,000 messages of 256 bytes, without the time that they need at rest. Two workers on two processors also compete
 with the load generator, so the message rate says little. The processor time shows how many messages a larger machine can process.
 

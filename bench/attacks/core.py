@@ -202,7 +202,7 @@ def kafka_groups(target: Target) -> Iterator[None]:
 
 
 def many_connections(target: Target) -> Iterator[None]:
-    """100 connections send at the same time, each as much as the broker processes in one turn."""
+    """100 connections send at the same time, each as much as the broker processes in one slice."""
     clients = [target.login() for _ in range(100)]
     for client in clients:
         client.sub(b"r.*")

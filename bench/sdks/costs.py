@@ -3,7 +3,7 @@
     python -m bench.sdks.costs [--count 5000] [--rounds 5] [--only go rust] [--also NAME COMMAND]
                                [--baseline CHECKOUT]
 
-The programs take turns. `--also` adds another one. Printed are medians.
+The programs alternate. `--also` adds another one. Printed are medians.
 `--baseline` adds the programs of another commit, which `git worktree add CHECKOUT COMMIT` provides.
 """
 

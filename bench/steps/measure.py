@@ -3,7 +3,7 @@
     python -m bench.steps [--only rates|long|sleepers] [--sleepers 1000000] [--json]
 
     rates      50 callers open tasks without steps, and then with 5 steps. The callers and the worker share one process. Each
-               system has its default settings, and its data on the disk. The systems take turns; the table has the medians.
+               system has its default settings, and its data on the disk. The systems alternate; the table has the medians.
     long       one task with --steps and --waits, and one with a tenth of both. The worker caches the suspended run.
     sleepers   the memory and the processor time of the broker while so many tasks sleep.
 

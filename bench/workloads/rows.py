@@ -103,7 +103,7 @@ ROWS: Final = {
 
 
 def measure_row(row: Row, size: int, rounds: int) -> str:
-    """Return a line of the table. The systems take turns, so that other load affects all."""
+    """Return a line of the table. The systems alternate, so that other load affects all."""
     measures = row.mq9, row.jetstream, row.baseline
     results = [[1e6 * each(size) if each else 0.0 for each in measures] for _ in range(rounds)]
     own_us, jetstream_us, baseline_us = map(statistics.median, zip(*results, strict=True))

@@ -87,7 +87,7 @@ class Guards:
     def require_answers(
         self, ticket: GuardTicket, lane: Lane, questions: Sequence[GuardQuestion], size_bytes: int
     ) -> None:
-        """Raise NotLoaded until the ticket has all answers, and its request has had its turn."""
+        """Raise NotLoaded until the ticket has all answers, and no earlier request waits."""
         missing = [each for each in dict.fromkeys(questions) if each not in ticket.answers]
         if ticket.has_waited and not missing:
             return

@@ -1,9 +1,9 @@
 """Lets requests wait until a thread has read their texts with the model of the content policy.
 
 The model answers two questions: whether a text looks like a prompt injection, and which topics a
-payload is about. The requests of a user continue in the order in which they came, and users take
-turns after each short step. If a user has too much waiting, its oldest request continues without a
-verdict, and its line decides what happens to it.
+payload is about. The requests of a user continue in the order in which they came, and users
+alternate after each short step. If a user has too much waiting, its oldest request continues
+without a verdict, and its line decides what happens to it.
 """
 
 from __future__ import annotations
@@ -134,7 +134,7 @@ class ModelQueue:
         self._reader = _Reader(search)
         self._is_failing = False
         self._unprepared: Examples | None = None
-        self._jobs: dict[str, deque[_Job]] = {}  # by user; the next turn is first
+        self._jobs: dict[str, deque[_Job]] = {}  # by user; in round-robin order
         self._waiting = Shares(MODEL_QUEUE_BYTES_MAX)
         self._is_busy = False
         # By the hash of their question. The broker processes a request again after each wait, also

@@ -88,7 +88,7 @@ class Question(NamedTuple):
 
     body: bytes
     tenant: str  # Tenants share no verdicts.
-    user: str  # whose turn and share it takes
+    user: str  # in whose queue and share it counts
     read: Callable[[object], Answer]  # interprets the result, which can be any JSON value
 
 
@@ -184,9 +184,8 @@ class Referee:
         self._incumbent: Incumbent | None = None
         self._term = 0  # It counts the incumbents, and is a part of each key.
         self._open: dict[bytes, _OpenQuestion] = {}
-        self._queue: RoundRobinQueue[bytes] = (
-            RoundRobinQueue()
-        )  # keys; their questions may have ended
+        # Keys. Their questions may have ended.
+        self._queue: RoundRobinQueue[bytes] = RoundRobinQueue()
         self._places = Shares(REFEREE_QUEUE_MAX)
         self._running = 0
         # Each verdict has the time of its expiry. The least recently used one comes first.

@@ -32,7 +32,7 @@ _NEIGHBOURS: Final = 3
 _UNRELATED_SIMILARITY: Final = 0.4
 _NEIGHBOURS_WEIGHT: Final = 2.0
 
-_STEP_TEXTS: Final = 16  # about 60 ms; then another user has its turn
+_STEP_TEXTS: Final = 16  # about 60 ms; then another user is next
 # 12 MB. Histories, results and retries repeat sentences that the model has just read.
 _CACHED_SENTENCES: Final = 8192
 

@@ -14,22 +14,22 @@ from typing import Final, Generic, TypeVar
 
 T = TypeVar("T", bound=Hashable)
 Kind = tuple[Hashable, ...]  # Its first field is the name of the request's group.
-_EARLY: Final = -(1 << 62)  # Added to a turn, it puts it before all ordinary ones.
+_EARLY: Final = -(1 << 62)  # Added to a position, it puts it before all ordinary ones.
 
 
 class Line(Generic[T]):
-    """Gives each request a turn, which it keeps while it steps out of the line."""
+    """Gives each request a position, which it keeps while it steps out of the line."""
 
     def __init__(self, kind_of: Callable[[T], Kind]) -> None:
-        self._kind_of = kind_of  # Its result must not change while a request has a turn.
+        self._kind_of = kind_of  # Its result must not change while a request has a position.
         self._numbers = count()
         self._positions: dict[T, int] = {}
-        self._present: dict[int, T] = {}  # By turn.
-        # The turns of `_present`, ascending, by group and kind.
+        self._present: dict[int, T] = {}  # By position.
+        # The positions of `_present`, ascending, by group and kind.
         self._groups: dict[Hashable, dict[Kind, list[int]]] = {}
 
     def append(self, request: T) -> None:
-        """Give the last turn to a request that has none."""
+        """Give the last position to a request that has none."""
         self._positions[request] = next(self._numbers)
         self.step_in(request)
 
@@ -72,10 +72,10 @@ class Line(Generic[T]):
     def walk(
         self, is_skipped: Callable[[T], bool], groups: Iterable[str] | None = None
     ) -> Iterator[T]:
-        """Yield the requests of these groups, or all, in the order of their turns.
+        """Yield the requests of these groups, or all, in the order of their positions.
 
         Once a request `is_skipped`, so is the rest of its kind. The line may change meanwhile.
-        Requests that get the last turn during the walk are left out.
+        Requests that get the last position during the walk are left out.
         """
         end = next(self._numbers)
         names: Iterable[Hashable] = self._groups if groups is None else groups

@@ -1,12 +1,12 @@
-"""Runs requests that read many rows in turns, so that none delays the other clients for long.
+"""Runs requests that read many rows in slices, so that none delays the other clients for long.
 
 A *scan* is a generator. Each time it has read some rows, it yields their number. In one iteration
 of the event loop, all scans of a broker together read about SCAN_ROWS rows, or fewer if that takes
 longer than SCANS_S (docs/design/core.md#time-slices). A scan that yields `NotLoaded` continues
 when those archived messages are in memory.
 
-Users take turns, and so do the connections of each user, so many scans of one user hardly delay
-those of others. Each user also has a share of the places for unfinished scans
+Users are served round-robin, and so are the connections of each user, so many scans of one user
+hardly delay those of others. Each user also has a share of the places for unfinished scans
 (mq9/common/base/shares.py).
 
 The *owner* of a scan is the id of its connection.
@@ -51,7 +51,7 @@ class ScanQueue:
     def __init__(self, clock: Clock, call_soon: Callable[[Callable[[], None]], object]) -> None:
         self._now_s = clock.monotonic_s
         self._call_soon = call_soon
-        # The runnable scans by user and connection, each in the order of their next turns. A
+        # The runnable scans by user and connection, each in round-robin order. A
         # connection without an account is a user of its own.
         self._scans: dict[User, OrderedDict[int, deque[_QueuedScan]]] = {}
         self._loading: dict[int, set[_QueuedScan]] = {}  # scans that wait for archived messages

@@ -1,4 +1,4 @@
-"""Runs work that belongs to no request, in turns with the clients.
+"""Runs work that belongs to no request, in time slices between those of the clients.
 
 One event can cause thousands of such steps. See docs/design/core.md#time-slices.
 """

@@ -1,11 +1,11 @@
-"""What the sessions of all protocols share: turns, login, access, counters, and closing.
+"""What the sessions of all protocols share: time slices, login, access, counters, and closing.
 
 A session never uses the transport. It sends through `link`, and pauses reading while the client or
 the broker cannot keep up.
 
-**Turns.** One chunk of input can cause seconds of work, for example many small messages for many
-subscriptions. So a session processes frames only for `SLICE_S`. Then it pauses, and continues after
-the other connections have had their turn (docs/design/core.md#time-slices). Each turn also needs
+**Time slices.** One chunk of input can cause seconds of work, for example many small messages for
+many subscriptions. So a session processes frames only for `SLICE_S`. Then it pauses, and continues
+after the other connections have had theirs (docs/design/core.md#time-slices). Each slice also needs
 the consent of the `Intake`, which slows the busiest connections down during overload.
 
 **Pausing.** Frames come from a lazy iterator. To pause, the session keeps that iterator in
@@ -112,7 +112,7 @@ class BaseSession(ABC, Generic[F]):
     _pending_frames: Iterator[F] | None = None
     # The client has disconnected, but the session still processes the rest of its input.
     _is_disconnected: bool = False
-    _is_slice_over: bool = False  # the session waits for its next turn, whatever else resumes it
+    _is_slice_over: bool = False  # the session waits for its next slice, whatever else resumes it
     _unreported_bytes: int = 0  # the size of pending input that the intake has not seen yet
     _backlog: bytes = b""  # bytes that the transport delivered although reading was paused
     _active_since_ping: bool = False  # whether bytes arrived since the last ping round
@@ -140,7 +140,7 @@ class BaseSession(ABC, Generic[F]):
 
     @abstractmethod
     def _run(self, frames: Iterator[F]) -> None:
-        """Process frames until none is left, the turn is over, or the session must wait.
+        """Process frames until none is left, the slice is over, or the session must wait.
 
         An implementation must call `_end_slice` last.
         """
@@ -198,7 +198,7 @@ class BaseSession(ABC, Generic[F]):
     # --- Input ------------------------------------------------------------------------------------
 
     def on_data(self, data: bytes) -> None:
-        """Process a chunk of input now, or keep it for a later turn."""
+        """Process a chunk of input now, or keep it for a later slice."""
         self._active_since_ping = True
         if self.graceful_close is not None:
             self.graceful_close.on_input()
@@ -242,7 +242,7 @@ class BaseSession(ABC, Generic[F]):
         self._upload = now_s, self.link.queued_bytes
 
     def _begin_slice(self, size_bytes: int) -> bool:
-        """Return whether the intake permits a turn now. If not, it calls `_on_admitted` later.
+        """Return whether the intake permits a slice now. If not, it calls `_on_admitted` later.
 
         A client that has not logged in yet never waits for the intake.
         """
@@ -289,7 +289,7 @@ class BaseSession(ABC, Generic[F]):
         self._manager.scheduler.wait(self.account.name, self)
 
     def on_next_slice(self) -> None:
-        """Continue, because the other connections have had their turn."""
+        """Continue, because the other connections have had their slices."""
         self._is_slice_over = False
         self.resume()
 
@@ -302,9 +302,9 @@ class BaseSession(ABC, Generic[F]):
         *,
         is_slice_over: bool,
     ) -> None:
-        """Account for a turn. If the session must wait, keep the rest of `frames` and pause.
+        """Account for a slice. If the session must wait, keep the rest of `frames` and pause.
 
-        `is_slice_over` says that the time of the turn has run out.
+        `is_slice_over` says that the time of the slice has run out.
         """
         link, manager = self.link, self._manager
         self.in_msgs += messages
@@ -316,7 +316,7 @@ class BaseSession(ABC, Generic[F]):
         if link.is_closing and link.is_stopped:
             return
 
-        # If the client has caused work that is still going on, it must not queue for its next turn
+        # If the client has caused work that is still going on, it must not queue for its next slice
         # before that work is done. Otherwise it could add work faster than the broker finishes it.
         when_sink_is_done = self._broker.publisher.slowed.get(self.id)
         if when_sink_is_done is not None:
@@ -509,7 +509,7 @@ class BaseSession(ABC, Generic[F]):
             return True
         if not self._ignores_input:
             if self._pending_frames is not None:
-                graceful_close.on_input()  # A client whose input waits for a turn is not quiet.
+                graceful_close.on_input()  # A client whose input waits for a slice is not quiet.
             if graceful_close.has_read_enough:
                 self.stop_reading()
         if not graceful_close.is_due():
@@ -548,7 +548,7 @@ class BaseSession(ABC, Generic[F]):
         """Handle a disconnect. Returns whether the session must process its remaining input first.
 
         Some programs publish much and disconnect at once. TLS and WebSocket report the disconnect
-        although reading is paused, and closing now would lose the messages that wait for a turn.
+        although reading is paused, and closing now would lose the messages that wait for a slice.
         """
         self._is_disconnected = (
             self._is_slice_over and self._pending_frames is not None and not self._ignores_input

@@ -1,11 +1,11 @@
 """Decides whose input the event loop processes next (docs/design/core.md#time-slices).
 
-The input of a connection is processed for SLICE_S, and then the connection waits for its next turn.
-The connections of one user also share their time: when they have used ACCOUNT_SLICE_S in one
+The input of a connection is processed for SLICE_S, and then the connection waits for its next
+slice. The connections of one user also share their time: when they have used ACCOUNT_SLICE_S in one
 iteration of the event loop, that user's other connections wait. In each iteration, one user with
 waiting connections continues.
 
-So a client with little input has its turn in every iteration, however many connections others have.
+So a client with little input gets a slice in every iteration, however many connections others have.
 A user that is alone on the broker does not wait for anybody.
 """
 
@@ -31,14 +31,14 @@ class InputSource(Protocol):
 class InputScheduler:
     """Shares the time of the event loop between users.
 
-    The empty name stands for clients without a user. They share no time: each has its own turn.
+    The empty name stands for clients without a user. They share no time: each has its own slice.
     """
 
     def __init__(self, hooks: LoopHooks, accounts: Shares) -> None:
         """`accounts` counts the connections of each user, and so tells whether one is alone."""
         self._call_soon = hooks.call_soon
         self._accounts = accounts
-        # Both the users and the connections of each user are in the order of their next turns.
+        # Both the users and the connections of each user are in round-robin order.
         self._waiting: dict[str, deque[InputSource]] = {}
         self._used_s: dict[str, float] = {}  # by user, in this iteration, if others are connected
         self._is_scheduled = False
@@ -82,7 +82,7 @@ class InputScheduler:
                 clients.popleft().on_next_slice()
         finally:
             if clients:
-                # The user goes to the end of the queue. Connections that have just had their turn
+                # The user goes to the end of the queue. Connections that have just had their slice
                 # go behind those that still wait.
                 clients.extend(self._waiting.pop(user, ()))
                 self._waiting[user] = clients

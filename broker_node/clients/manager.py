@@ -311,7 +311,7 @@ class ConnectionManager:
         self.hooks.call_later(limits.EXPIRY_REPLIES_S, session.send_away)
 
     def _check_subscriptions(self, ids: list[int]) -> None:
-        """Compare the subscriptions of these sessions with the grants, one turn at a time."""
+        """Compare the subscriptions of these sessions with the grants, one slice at a time."""
         end_s = self.clock.monotonic_s() + limits.SLICE_S
         while ids and self.clock.monotonic_s() <= end_s:
             session = self.sessions.get(ids.pop())
@@ -341,7 +341,7 @@ class ConnectionManager:
         self.info["ldm"] = True
         self.broadcast_info()
 
-    # --- Turns, overload and deadlines ------------------------------------------------------------
+    # --- Time slices, overload and deadlines ------------------------------------------------------
 
     def _show_life(self, now: float) -> None:
         """Send signs of life to the clients that wait for the intake.

@@ -85,8 +85,8 @@ class _OlderFraming(ServerProtocol):
 class WebSocketConnection(asyncio.Protocol):
     """One socket that speaks WebSocket.
 
-    Parsing frames is work that the session does not see, so it takes turns of its own. They count
-    for the network of the client.
+    Parsing frames is work that the session does not see, so it takes time slices of its own. They
+    count for the network of the client.
     """
 
     def __init__(
@@ -109,7 +109,7 @@ class WebSocketConnection(asyncio.Protocol):
         self._before_handshake: list[bytes] = []  # written before the end of the handshake: INFO
         self._input = bytearray()  # received, and not processed
         self._is_new = True  # the client has sent nothing
-        self.is_waiting = False  # for the next turn
+        self.is_waiting = False  # for the next slice
         self._has_ended = False  # the client sends nothing more
         self._is_lingering = False  # the broker sends nothing more, and ignores the input
         self.wants_input = True  # the `Connection` reads
@@ -150,7 +150,7 @@ class WebSocketConnection(asyncio.Protocol):
         self._manager.scheduler.wait(self._network, self)
 
     def on_next_slice(self) -> None:
-        """Process input for one turn. Even a small input can contain thousands of empty frames."""
+        """Process input for one slice. Even a small input can contain thousands of empty frames."""
         has_waited, self.is_waiting = self.is_waiting, False
         clock = self._manager.clock
         start_s = clock.monotonic_s()
@@ -167,7 +167,7 @@ class WebSocketConnection(asyncio.Protocol):
         del self._input[:position]
         self._manager.scheduler.on_used(self._network, clock.monotonic_s() - start_s)
         if content:
-            # The content goes in one call, because each call is a turn of the session.
+            # The content goes in one call, because each call is a slice of the session.
             self._connection.data_received(b"".join(content))
         self._flush()
         must_close = not self._is_lingering and (
@@ -199,7 +199,7 @@ class WebSocketConnection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         self._has_ended = True
-        # Returning True keeps the socket open, until a later turn has processed the rest.
+        # Returning True keeps the socket open, until a later slice has processed the rest.
         return self.is_waiting or self._end_input()
 
     def _end_input(self) -> bool:
@@ -211,7 +211,7 @@ class WebSocketConnection(asyncio.Protocol):
         self._connection.connection_lost(exc)
 
     def __del__(self) -> None:
-        """End the reference cycles of the parser, which a turn can use after the socket's end."""
+        """End the reference cycles of the parser, which a slice can use after the socket's end."""
         self._frames.parser.close()
         self._frames.parser_exc = self._frames.handshake_exc = None
 
@@ -296,7 +296,7 @@ class _Transport(asyncio.Transport):
         self._raw.pause_reading()
 
     def resume_reading(self) -> None:
-        """Resume reading, unless input still waits for its turn. Then the last turn resumes."""
+        """Resume reading, unless input still waits for a slice. Then the last slice resumes."""
         self._websocket.wants_input = True
         if not self._websocket.is_waiting:
             self._raw.resume_reading()

@@ -44,7 +44,7 @@ class FeedFetch(msgspec.Struct, omit_defaults=True):
     after: tuple[int, ...] = (0,) * TIERS
     stamp: tuple[int, ...] = ()  # The stamp of the connection, if the group belongs to its session.
     asks_end: bool = False  # The reply is one empty message with the last id of the mailbox.
-    # For a consumer that takes turns with others: how many more messages it can get without an
+    # For a consumer that alternates with others: how many more messages it can get without an
     # acknowledgement.
     room: int = 0
     mailbox_id: int = 0  # A later mailbox with the same address counts as missing.

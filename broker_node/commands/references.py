@@ -42,7 +42,7 @@ _ID_AND_COUNT: Final = re.compile(rb"([0-9a-f]{32}) ([0-9]{1,9})")
 _FILE: Final = re.compile(rb" ?([0-9a-f]{32}) ([0-9]{1,9}) ([^\s~]{1,512})")
 may_name_files: Final = lines("mq9-files").search
 _is_sha256: Final = re.compile(r"[0-9a-f]{64}").fullmatch
-_LARGE_FILE_BYTES: Final = 32 * 1024  # After reading one, a request lets others have a turn.
+_LARGE_FILE_BYTES: Final = 32 * 1024  # After reading one, a request yields to others.
 
 
 class _Reference(msgspec.Struct, forbid_unknown_fields=True):

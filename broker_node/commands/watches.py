@@ -39,7 +39,7 @@ from mq9.errors import Mq9Error, error
 from mq9.protocol.replies import success
 from mq9.protocol.requests import bounded, decode
 
-# A request examines this many before others have their turn.
+# A request examines this many before others run.
 _CHANGES_PER_STEP: Final = internal_bound("commands.watches.changes_per_step", 1000)
 _ROWS_PER_STEP: Final = 16  # A step counts as this many rows in the queue of scans.
 

@@ -29,7 +29,7 @@ class Trimmed(NamedTuple):
 
 
 def trim_brokers(directory: Path) -> Iterator[Trimmed]:
-    """Trim the data of a broker, or that of each broker of a local cluster in turn."""
+    """Trim the data of a broker, or that of each broker of a local cluster."""
     folders = [
         folder
         for folder in (directory, *sorted(directory.glob("broker[0-9]*")))

@@ -117,7 +117,7 @@ class OffsetPages:
             with suppress(StorageError):  # another replica may have the names
                 if names := read_names(self._server.broker.store, mailbox, is_current=is_leader):
                     yield {"id": str(mailbox), **msgspec.structs.asdict(names)}
-            yield None  # a mailbox can have many groups, so the clients have their turn
+            yield None  # a mailbox can have many groups, so yield to the clients
 
     async def _names(self, ids: str) -> dict[str, MailboxNames]:
         """Ask all brokers for the names of mailboxes and groups, and return them by mailbox id.

@@ -54,7 +54,7 @@ Query = Mapping[str, str]
 Item = TypeVar("Item")
 
 MAILBOXES_SORTED_MAX: Final = 100  # in a sorted list
-# A page does about this much work in one turn of the event loop, counted as in a scan.
+# A page does about this much work in one iteration of the event loop, counted as in a scan.
 STEP_ROWS: Final = max(limits.SCAN_ROWS // 5, 2)
 FULL: Final = "the disk is full: the broker accepts no new messages"
 SILENT: Final = "the broker does not answer"
@@ -104,7 +104,7 @@ def page_number(query: Query, name: str, default: int, low: int, high: int) -> i
 async def completed(page: Page) -> Page:
     """Return the page with the rows of its lists.
 
-    At each None in a list, the clients of the broker have their turn.
+    At each None in a list, the clients of the broker run.
     """
     for name, rows in page.items():
         if isinstance(rows, Iterator):
@@ -122,7 +122,7 @@ def _in_slices(
 ) -> Iterator[Page | None]:
     """Yield the items of one list of a page.
 
-    The list contains None where the clients of the broker must have their turn, because the items
+    The list contains None where the clients of the broker must run, because the items
     before took as long as reading STEP_ROWS rows.
     """
     rows = 0

@@ -684,7 +684,7 @@ class Partition:
         self.ack_processor.on_overdue(mailbox, group, deliveries)
 
     def on_waiting_letter(self, mailbox: Mailbox, group: Group, delivery: Delivery) -> None:
-        """This dead letter must move in a later turn."""
+        """This dead letter must move in a later iteration."""
         self.dead_letters.enqueue(mailbox, group, delivery)
 
     def on_dead_letter(

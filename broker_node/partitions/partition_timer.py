@@ -50,7 +50,7 @@ class PartitionTimer:
 
     def _run(self) -> None:
         if self._is_closed:
-            return  # The partition has closed while this call waited for its turn.
+            return  # The partition has closed while this call waited for the timer budget.
         self._next_call = None
         if not self._owner.may_serve():
             self.run_at(self._clock.monotonic_s() + FORWARD_RETRY_S)

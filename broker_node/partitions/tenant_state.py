@@ -52,10 +52,10 @@ class TenantItem(NamedTuple):
     """One thing that a tenant has, such as a mailbox, and the way to remove it."""
 
     kind: str  # a plural, for operators
-    remove: Callable[[Done], None]  # must be called before any other work gets a turn
+    remove: Callable[[Done], None]  # must be called before any other work runs
 
 
-# The things of a tenant. Other work can have a turn after each item. None only offers such a turn.
+# The things of a tenant. Other work can run after each item. None only lets it run.
 TenantItems = Iterator[TenantItem | None]
 
 
@@ -65,7 +65,7 @@ def slots_of(partition: Partition) -> range:
 
 
 def mailboxes_with(partition: Partition, prefix: bytes) -> Iterator[Mailbox | None]:
-    """Yield the stored mailboxes with this prefix, also private ones. None offers a turn."""
+    """Yield the stored mailboxes with this prefix, also private ones. None lets other work run."""
     for slot in slots_of(partition):
         for backend in (partition.mailboxes.durable, partition.mailboxes.memory):
             start = mailbox_key(prefix, slot)

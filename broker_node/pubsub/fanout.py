@@ -1,4 +1,4 @@
-"""Delivers a message with thousands of subscribers in several turns, so that no client waits.
+"""Delivers a message with thousands of subscribers in several slices, so that no client waits.
 
 Such a message joins a queue, which gets SLICE_S in each iteration of the event loop
 (docs/design/core.md#time-slices). Two rules apply:
@@ -103,7 +103,7 @@ class Fanout:
         self._schedule()
 
     def hold(self, since_s: float, then: Callable[[], None]) -> bool:
-        """Return whether the turn that began at `since_s` has left a message unfinished.
+        """Return whether the slice that began at `since_s` has left a message unfinished.
 
         If so, `then` is called when all its subscribers have it.
         """
@@ -112,7 +112,7 @@ class Fanout:
             return False
         left_s, entry = unfinished
         if left_s <= since_s:
-            return False  # The message belongs to an earlier turn.
+            return False  # The message belongs to an earlier slice.
         entry.when_done.append(then)
         return True
 
@@ -129,7 +129,7 @@ class Fanout:
             self._schedule()
 
     def _run(self) -> None:
-        """Deliver queued messages for one turn, or for longer while too many bytes wait."""
+        """Deliver queued messages for one slice, or for longer while too many bytes wait."""
         if self._is_running:
             return  # A delivery has closed an MQTT connection, which has published its will.
         self._is_running = True

@@ -2,7 +2,7 @@
 
 Every matching plain subscription gets the message, and so does one member of every matching queue
 group. The router delivers in the order of publication, and stores nothing. A message with many
-subscribers is delivered in turns by fanout.py.
+subscribers is delivered in slices by fanout.py.
 
 The replies to mq9 commands are private, and do not pass through the router (clients/replies.py).
 """
@@ -27,7 +27,7 @@ from broker_node.pubsub.sublist import (
 )
 from mq9.nats.frames import Publish
 
-# With more subscribers, a burst is delivered message by message, so that a turn stays short.
+# With more subscribers, a burst is delivered message by message, so that a slice stays short.
 _BURST_RECEIVERS_MAX: Final = 16
 INVALID_SUBJECT = -1  # returned by `publish` for an invalid subject
 

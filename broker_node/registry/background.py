@@ -58,7 +58,7 @@ LOADING_WAIT_S: Final = 2.0
 # wait longer for this, because without an engine they can only fail.
 IMPORT_WAIT_S: Final = 10.0
 ENGINE_RETRY_S: Final = 1.0  # between attempts to create the engine
-_CALLBACK_COST: Final = 20  # see scans.py; the time limit of a turn covers the slower ones
+_CALLBACK_COST: Final = 20  # see scans.py; the time limit of a slice covers the slower ones
 
 Result = TypeVar("Result")
 MakeEmbedder = Callable[[Settings, Clock], "Embedder | None"]

@@ -66,7 +66,7 @@ class RankRequest:
     newest: int = 0
     frequencies: Frequencies | None = None
     vectors: QueryVectors | None = None
-    user: str = ""  # whose searches take turns with those of others
+    user: str = ""  # whose searches alternate with those of others
 
 
 @dataclass(slots=True)

@@ -1,7 +1,7 @@
 """Runs the registry's work in steps, so that no search or background job delays a message.
 
 The work is a scan (broker_node/base/scans.py) that yields its cost after each step. The unit of
-the cost is about a microsecond, so the rows of one turn are about a millisecond. See
+the cost is about a microsecond, so the rows of one slice are about a millisecond. See
 docs/design/registry.md#steps.
 
 One step handles 128 agents of a filter, a sort or a merge, one agent of a page, up to 64 candidates
@@ -34,8 +34,9 @@ Steps = Generator[int, None, Result]
 CHUNK: Final = internal_bound("registry.scans.chunk", 128)  # agents or hits that one step examines
 # What a request may spend before it queues: enough for a page of the default size.
 AT_ONCE: Final = internal_bound("registry.scans.at_once", 1500)
-# A message needs several turns, so a scan takes only half of each turn's budget. An old one takes
-# three times the budget: on a busy broker, or behind many others, it would miss its deadline.
+# A message needs several iterations, so a scan takes only half of each iteration's budget. An old
+# one takes three times the budget: on a busy broker, or behind many others, it would miss its
+# deadline.
 _OLD_S: Final = 0.1
 _YOUNG_WEIGHT: Final = 2.0
 _OLD_WEIGHT: Final = 1 / 3
@@ -83,7 +84,7 @@ def finish(steps: Steps[Result]) -> Result:
 
 @holds(for_requests="_unfinished")
 class RegistryScans:
-    """The unfinished scans of a registry. Users take turns, and the scans of one keep their order.
+    """The unfinished scans of a registry. Users alternate, and the scans of one keep their order.
 
     Unlike a scan of messages, none is rejected or dropped: it ends, or its `fail` is called. Each
     kind of background work is a user of its own, whose name begins with `#` as no account's does.
@@ -98,7 +99,7 @@ class RegistryScans:
         self._is_closed = False
 
     def run(self, user: str, scan: Steps[None], fail: Fail) -> None:
-        """Run the scan of a request: a small one at once, and the rest of a large one in turns.
+        """Run the scan of a request: a small one at once, and the rest of a large one in slices.
 
         A user with many unfinished scans waits, because each begun scan holds its candidates.
         """
@@ -124,7 +125,7 @@ class RegistryScans:
         return False
 
     def run_in_slices(self, user: str, scan: Steps[None], fail: Fail) -> None:
-        """Run a scan within the budget of each turn. `fail` gets the error that it raises."""
+        """Run a scan within the budget of each iteration. `fail` gets the error that it raises."""
         has_begun = False
         old_from_s = self._now_s() + _OLD_S
 

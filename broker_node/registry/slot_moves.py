@@ -1,8 +1,8 @@
 """Loads and drops the agents of slots in steps, so that a new leader does not block its loop.
 
 A slot moves as a whole, and can have thousands of agents. `_ahead` counts the moved agents as a
-debt, of which each turn of the loop pays AGENTS_PER_SLICE. So a large slot is followed by several
-turns that move nothing, which a commit and the renewal of the lease need.
+debt, of which each iteration of the loop pays AGENTS_PER_SLICE. So a large slot is followed by
+several iterations that move nothing, which a commit and the renewal of the lease need.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class SlotMoves:
         self._drop_slot = drop_slot
         self._call_soon = call_soon
         self._waiting: list[Callable[[], None]] = []
-        self._ahead = 0  # moved agents that the turns so far do not cover
+        self._ahead = 0  # moved agents that the iterations so far do not cover
         self._is_scheduled = False
         self._is_closed = False
 
@@ -60,7 +60,7 @@ class SlotMoves:
         return True
 
     def step(self) -> None:
-        """Move some slots now, and the others in the next turns."""
+        """Move some slots now, and the others in the next iterations."""
         while self.is_moving() and self._ahead < AGENTS_PER_SLICE:
             if self.arriving:
                 _, load = self.arriving.popitem()

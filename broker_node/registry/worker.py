@@ -21,7 +21,7 @@ class Worker(Generic[Item]):
     """A thread that handles queued items.
 
     The thread calls `handle` with at most `group_max` items. Items of the same user keep their
-    order, and users take turns. If `handle` raises, `failed` receives the items.
+    order, and users are served round-robin. If `handle` raises, `failed` receives the items.
 
     While the queue is empty, the thread calls `idle`. Its result is the time in seconds until the
     next call; None means that the next call follows the next item. The thread starts with the first

@@ -474,7 +474,7 @@ class GroupCommit:
         if not self._queue and not self._waiting and not self.batch.bytes_staged:
             self._close_above_bytes = _IDLE
         elif self.stats.inline:
-            # Between two inline commits, the loop must get a turn to read its sockets.
+            # Between two inline commits, the loop must be able to read its sockets.
             self._call_soon(self._on_iteration_end)
         else:
             self._commit_next()

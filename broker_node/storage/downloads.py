@@ -1,7 +1,7 @@
 """Downloads of archived messages: which object the broker reads next, and who waits for it.
 
 All requests that need an object share its download. Each user has a share of the places, and users
-take turns, so that one user hardly delays the others (mq9/common/base/shares.py).
+are served round-robin, so that one user hardly delays the others (mq9/common/base/shares.py).
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Downloads:
             self._places.add(account)
             self._downloads[block.object] = download
             if not download.is_started:
-                # Queue it again if other accounts wait for it already: their turn may come later.
+                # Queue it again if other accounts wait for it already: they may be served later.
                 self._queue.add(account, download)
         download.waiting.setdefault(account, []).append(done)
         self._start()

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from broker_node.pubsub.client import Client
     from broker_node.pubsub.sublist import Subscription
 
-PAGE: Final = 256  # mailboxes that a subscriber gets before others have their turn
+PAGE: Final = 256  # mailboxes that a subscriber gets before others run
 # the `reset` event has the fields of the others, because clients read them without a check
 _NO_MAILBOX: Final = {"mail_address": "", "desc": "", "ttl": 0}
 

@@ -337,7 +337,7 @@ class PushDispatcher:
                 if push.is_closed:
                     return False
                 if messages_left <= 0 or budget <= 0:
-                    # Other subscriptions have their turn. After a full socket, `client_writable`
+                    # Yield to other subscriptions. After a full socket, `client_writable`
                     # continues.
                     self.fetcher.wake(mailbox)
                     return False

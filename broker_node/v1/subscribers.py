@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Subscribers:
-    """Members of queue groups take turns. A plain subscription rests while it has every message."""
+    """Members of queue groups alternate. A plain subscription rests while it has every message."""
 
     def __init__(self) -> None:
         self.members: Line[PushSubscription] = Line(attrgetter("group", "tiers"))

@@ -4,10 +4,10 @@ A verification takes much memory and time by design, so that guessing passwords 
 is expensive. The broker therefore runs only a few at the same time. Clients that send the same
 password at the same time share one verification.
 
-The waiting verifications take turns by the network of the client and the user, so a program that
-guesses the password of one user delays others hardly. A queue of guesses uses only one thread, so
-the other one is free for a client that arrives. The program may also share its address with that
-user, for example behind a load balancer. Therefore:
+The waiting verifications are served round-robin by the network of the client and the user, so a
+program that guesses the password of one user delays others hardly. A queue of guesses uses only one
+thread, so the other one is free for a client that arrives. The program may also share its address
+with that user, for example behind a load balancer. Therefore:
 
 - A client that has gone does not delay those that still wait. A guess takes time only while its
   client holds a connection.
@@ -135,7 +135,7 @@ class PasswordVerifier:
         # by the key of the check; None: it is abandoned
         self._running: dict[bytes, _Source | None] = {}
         self._started = 0
-        self._waiting: dict[_Source, list[_QueuedCheck]] = {}  # the next turn is first
+        self._waiting: dict[_Source, list[_QueuedCheck]] = {}  # in round-robin order
         # by key: their clients have gone, and perhaps sent messages before
         self._abandoned: dict[bytes, PasswordCheck] = {}
         # by the key of the check

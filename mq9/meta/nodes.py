@@ -1,9 +1,9 @@
 """Where a client looks for the meta service, and how it stays with its own cluster.
 
 A client has the *configured* addresses of `--meta`. A broker also *learns* the addresses of all
-members from the service, and stores them. It tries both kinds in turn, because either can be the
-only one that works: `--meta` may name a node that has died, or a load balancer in front of members
-that the broker cannot reach.
+members from the service, and stores them. It tries both kinds one after another, because either can
+be the only one that works: `--meta` may name a node that has died, or a load balancer in front of
+members that the broker cannot reach.
 
 Any of these addresses can come to belong to another cluster. So each request names the cluster of
 the broker, and other nodes refuse it. There is one exception, because a broker must notice that its

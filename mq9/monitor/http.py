@@ -244,7 +244,8 @@ def page_with_status(page: dict[str, Any]) -> web.Response:
 async def metrics_page(accept: str, registry: CollectorRegistry) -> web.Response:
     """The metrics, in the format that the header `Accept` prefers.
 
-    The library needs milliseconds for all of them, so the event loop has a turn after each part.
+    The library needs milliseconds for all of them, so this yields to the event loop after each
+    part.
     """
     encode, content_type = choose_encoder(accept)
     ending = encode(_Families([]))  # OpenMetrics has a last line, which the page needs only once.

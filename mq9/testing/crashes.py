@@ -1,4 +1,4 @@
-"""Runs a function with a crash after each of its steps in turn.
+"""Runs a function repeatedly, with a crash after another step each time.
 
 The report says what the function repeats or observes differently.
 """

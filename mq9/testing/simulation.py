@@ -29,8 +29,9 @@ from mq9.testing.stored_tasks import StoredTask
 
 ADDRESS: Final = "simulation"
 RUNS_MAX: Final = 1000  # of one task; an endless loop around a wait reaches this in seconds
-# A run that waits for a subtask suspends within this time if it can, and so within several turns
-# of the event loop. It counts in slices, because one stall of the process would use it up at once.
+# A run that waits for a subtask suspends within this time if it can, and so within several
+# iterations of the event loop. It counts in slices, because one stall of the process would use it
+# up at once.
 QUIET_S: Final = 0.1
 QUIET_SLICES: Final = 10
 

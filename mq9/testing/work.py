@@ -1,12 +1,12 @@
-"""Counts a test broker's work in each turn of its event loop, so that a test needs no real time.
+"""Counts a test broker's work in each iteration of its event loop, without real time.
 
     with WorkCounter(broker.loop) as work:
         alice.send("inbox", b"hello")
     assert work.most <= ITERATION_CALLS_MAX
 
 The unit is one call of a function, in Python or in C. Each call also moves the monotonic clock, so
-turns that end after some milliseconds end here too. What the test passes to the broker between two
-runs of the loop is one turn.
+time slices that end after some milliseconds end here too. What the test passes to the broker
+between two runs of the loop is one iteration.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Final, Self
 from mq9.testing.clock import ManualLoop
 
 CALL_S: Final = 2e-7  # about what a call costs in the broker, with the lines around it
-# 10 ms: the input of clients, scans, timers and a commit can all be in one turn
+# 10 ms: the input of clients, scans, timers and a commit can all be in one iteration
 ITERATION_CALLS_MAX: Final = 50_000
 TURN_CALLS_MAX: Final = ITERATION_CALLS_MAX  # its name in release 0.10
 # 20 ms: for the largest changes that must be made at once, such as an atomic batch
@@ -27,9 +27,9 @@ _STEP_CALLS: Final = 256  # the clock moves after so many
 
 
 class WorkCounter:
-    """Counts the calls in each turn of an event loop during a `with` block.
+    """Counts the calls in each iteration of an event loop during a `with` block.
 
-    `most` is the number of calls in the longest turn, and `total` in all of them.
+    `most` is the number of calls in the longest iteration, and `total` in all of them.
     """
 
     def __init__(self, loop: ManualLoop) -> None:

@@ -44,7 +44,7 @@ def discovered(scene: BrokersWithUsers, **body: Any) -> set[str]:
 
 
 def routed(scene: BrokersWithUsers, **headers: str) -> set[str]:
-    """The agents that get a task in turn, because none of them starts it."""
+    """The agents that get a task one after another, because none of them starts it."""
     boss = scene.client("boss")
     reply = reply_of(
         scene,

@@ -12,7 +12,7 @@ from tests.support.later import PLACES, BrokersWithUsers, Running, Situation, op
 
 
 def at_each_place(cases: list[tuple[str, tuple[object, ...]]]) -> list[object]:
-    """`cases` are ids and arguments. `make test` runs each one at one place, and the places take turns."""
+    """`cases` are ids and arguments. `make test` runs each one at one place, and the places alternate."""
     return [
         pytest.param(
             place,

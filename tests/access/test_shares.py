@@ -202,7 +202,7 @@ def test_one_user_cannot_register_all_agents() -> None:
 
 
 class Busy:
-    """A connection that always has input for a turn of 5 ms."""
+    """A connection that always has input for a slice of 5 ms."""
 
     def __init__(
         self, scheduler: InputScheduler, user: str, clock: ManualClock, order: list[str]
@@ -240,7 +240,7 @@ def test_users_share_the_time_and_not_their_connections() -> None:
 
 
 def test_scans_of_one_user_share_one_slice() -> None:
-    """A user with many connections delayed each request of others by one turn for each of them."""
+    """A user with many connections delayed each request of others by one slice for each of them."""
     loop = ManualLoop(clock := ManualClock())
     queue = ScanQueue(clock, loop.call_soon)
     order: list[str] = []
@@ -366,7 +366,7 @@ def test_one_user_cannot_use_all_downloads_of_archived_messages() -> None:
     load("bob", 2000)
     for _ in range(8):
         store.reads.pop(0)[1](None, b"content")
-    assert results["bob", ""] == 2, "users take turns"
+    assert results["bob", ""] == 2, "users alternate"
     load("eve", 2001)
     downloads.close()
     assert results == {("eve", ""): 7, ("eve", "UNAVAILABLE"): 100 + 894, ("bob", ""): 2}

@@ -171,7 +171,7 @@ def test_client_with_unread_replies_is_paused(host: Host, any_loop: Any) -> None
 
 
 def test_long_input_is_processed_in_short_iterations() -> None:
-    """The other connections have their turn in between, and the order of the input stays."""
+    """The other connections run in between, and the order of the input stays."""
     rig = SocketlessConnection(clock=BusyClock())
     # the messages of a queue group are processed one by one
     rig.feed(b"CONNECT {}\r\nSUB a workers 1\r\n")

@@ -129,7 +129,7 @@ def test_endless_work_stops_producers_only_at_the_hard_limit(
 async def test_tasks_count_until_they_end_also_if_they_are_cancelled(
     site: ControlledIntake, iterations: int
 ) -> None:
-    """They belong to one connection. With a turn, some are admitted, but have not continued yet."""
+    """They belong to one connection. With an iteration, some are admitted, but have not continued yet."""
     usage, inside = Usage(), list[int]()
 
     async def produce(number: int) -> None:

@@ -49,7 +49,7 @@ class UncountedScene(Scene):
 
 @pytest.mark.timeout(600)
 def test_commands_pages_and_timers(tmp_path: Path) -> None:
-    """The tests of turns check that these situations have each page and each background job."""
+    """The tests of iterations check that these situations have each page and each background job."""
     found: dict[str, dict[str, int]] = {}
     covered: set[str] = set()
     for situation, settings in SITUATIONS.items():

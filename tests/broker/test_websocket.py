@@ -348,4 +348,4 @@ def test_client_can_write_after_the_close_frame(hosted: Hosted) -> None:
         assert frames.close_rcvd is not None
         for _ in range(3):
             plain.sendall(ping)
-            hosted.on_loop(lambda: None)  # the broker has had a turn
+            hosted.on_loop(lambda: None)  # the broker has run an iteration

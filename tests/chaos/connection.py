@@ -68,7 +68,7 @@ class ClientConnection(asyncio.Protocol):
     # --- Sending --------------------------------------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
-        """Queue bytes. All bytes of one turn of the loop are written together."""
+        """Queue bytes. All bytes of one iteration of the loop are written together."""
         if not self._out:
             self._loop.call_soon(self._flush)
         self._out.append(data)

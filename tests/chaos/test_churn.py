@@ -174,7 +174,7 @@ def wait_for_cleanup(host: Hosted) -> dict[str, int]:
         any((remaining := host.on_loop(lambda: leftovers(host))).values())
         and time.monotonic() < deadline
     ):
-        pass  # each call waits for one turn of the server's loop
+        pass  # each call waits for one iteration of the server's loop
     return remaining
 
 

@@ -1,5 +1,5 @@
-"""Many timers expire at the same moment: the work in one turn of the loop stays bounded, and a SEND waits for
-few turns."""
+"""Many timers expire at the same moment: the work in one iteration of the loop stays bounded, and a SEND waits for
+few iterations."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class CountingStore(MemoryStore):
 
 
 class BrokerUnderTest:
-    """A broker with a manual loop. It counts the work of each turn."""
+    """A broker with a manual loop. It counts the work of each iteration."""
 
     def __init__(self, mailboxes: int) -> None:
         self.store = CountingStore()
@@ -46,9 +46,9 @@ class BrokerUnderTest:
         self.names = [f"box{number}" for number in range(mailboxes)]
         for name in (*self.names, "quiet"):
             self.client.command("MAILBOX.CREATE", {"name": name})
-        self.work_max = 0  # work in one turn
+        self.work_max = 0  # work in one iteration
         self.iterations = 0
-        self.slowest_send = 0  # turns
+        self.slowest_send = 0  # iterations
 
     def in_each_mailbox(self, call: Callable[[InProcessClient, str], object]) -> None:
         for name in self.names:
@@ -57,7 +57,7 @@ class BrokerUnderTest:
         self.client.received.clear()
 
     def run_until_done(self, seconds: float, work: Callable[[], int], total: int) -> None:
-        """Advance the clock, and turn the loop until the work reaches `total`. Send messages meanwhile."""
+        """Advance the clock, and run the loop until the work reaches `total`. Send messages meanwhile."""
         self.broker.clock.advance(seconds)
         done, sent, began, loop = work(), b"", 0, self.broker.loop
         while done < total or sent:

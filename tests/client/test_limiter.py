@@ -1,4 +1,4 @@
-"""Requests that become due together take turns, also with those of the other clients of their event loop."""
+"""Requests that become due together share permits, also with those of the other clients of their event loop."""
 
 from __future__ import annotations
 

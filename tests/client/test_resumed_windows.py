@@ -65,5 +65,5 @@ async def test_only_a_chosen_start_needs_every_fetch(options):
         await broker.has_all_windows.wait()
         if options:
             assert broker.counts["fetches"] == CONSUMERS
-        else:  # Those that had a turn while the link was down have waited for it with a FETCH.
+        else:  # Those that had a permit while the link was down have waited for it with a FETCH.
             assert broker.counts["fetches"] <= AT_ONCE

@@ -16,7 +16,7 @@ def _response_lost() -> Mq9Error:
 
 
 class _Script:
-    """An attempt that fails with each of these in turn and then succeeds."""
+    """An attempt that fails with each of these one after another and then succeeds."""
 
     def __init__(self, *failures: Mq9Error) -> None:
         self._failures = list(failures)

@@ -1,7 +1,7 @@
 """The registries of several brokers in one process, with real stores and links in memory.
 
 When a slot moves, the next leader gets its rows, as with replication. The former leader learns of the move
-first. The test turns the loop by hand.
+first. The test runs the loop by hand.
 """
 
 from __future__ import annotations
@@ -190,7 +190,7 @@ class Member(RegistryBroker):
 
 
 class DiscoveryCluster:
-    """The brokers `a`, `b` and `c`. They lead the slots in turn."""
+    """The brokers `a`, `b` and `c`. They lead the slots round-robin."""
 
     def __init__(self, path: Path, **settings: Any) -> None:
         self.clock = ManualClock()

@@ -1,4 +1,4 @@
-"""Numbered inputs pass through two workers in turn, from mailbox to mailbox, while processes fail.
+"""Numbered inputs pass through two workers one after another, from mailbox to mailbox, while processes fail.
 
     sender -> in -> worker -> between -> worker -> out
 

@@ -1,7 +1,7 @@
 """Brokers of a cluster in this process, without replication, and with links in memory.
 
 All brokers share one store, as if each were a replica with all data. The test decides which broker leads a
-slot, and turns the loop and the clock by hand.
+slot, and drives the loop and the clock by hand.
 """
 
 from __future__ import annotations
@@ -210,7 +210,7 @@ class ClusterBroker(InProcessBroker):
 
 
 class InProcessCluster:
-    """Several brokers. They lead the slots in turn."""
+    """Several brokers. They lead the slots round-robin."""
 
     broker_class = ClusterBroker
     has_interest = False  # whether the brokers know the subscriptions of each other

@@ -7,7 +7,7 @@
     links["a"].link("b").send("messages", CoreMessage(...))
     network.settle()
 
-As on real links, everything that is sent in one turn is one serialized PeerBatch, and the batches of a link
+As on real links, everything that is sent in one iteration is one serialized PeerBatch, and the batches of a link
 arrive in order. A link that breaks loses everything that is on its way, without an error.
 
 The test moves the messages by hand, or, with `call_soon`, a loop does. Nothing is random: a test that needs a
@@ -56,7 +56,7 @@ class MemoryLink:
         return 2 * self.queued_bytes > self.queued_bytes_max
 
     def send(self, kind: str, message: Message) -> None:
-        """Add a message to the batch of this turn. On a closed link this does nothing."""
+        """Add a message to the batch of this iteration. On a closed link this does nothing."""
         if not self.is_up:
             return
         getattr(self._pending, kind).append(message)
@@ -65,7 +65,7 @@ class MemoryLink:
         self.owner.network.wake()
 
     def send_row(self, kind: str, row: Struct, size: int) -> None:
-        """The same for a row. All rows of a turn are one element of their field."""
+        """The same for a row. All rows of an iteration are one element of their field."""
         if not self.is_up:
             return
         self._rows.setdefault(kind, []).append(row)
@@ -74,7 +74,7 @@ class MemoryLink:
         self.owner.network.wake()
 
     def flush(self) -> None:
-        """Messages move only in turns."""
+        """Messages move only in explicit iterations."""
 
     def _serialize(self) -> bytes:
         for kind, rows in self._rows.items():
@@ -83,7 +83,7 @@ class MemoryLink:
         return self._pending.SerializeToString()
 
     def write(self) -> bool:
-        """End the turn: put its batch on the wire. Returns whether there was one."""
+        """End the iteration: put its batch on the wire. Returns whether there was one."""
         if not self._has_pending:
             return False
         self._in_flight.append(self._serialize())
@@ -132,7 +132,7 @@ class MemoryNetwork:
     """All links. `dialed[a, b]` is the end at `a` of the link that `a` opened to `b`."""
 
     def __init__(self, call_soon: Callable[[Callable[[], None]], object] | None = None) -> None:
-        """With `call_soon`, messages arrive some turns later.
+        """With `call_soon`, messages arrive some iterations later.
 
         Without it, the test calls `settle` or `step`.
         """
@@ -194,7 +194,7 @@ class MemoryNetwork:
         self.wake()
 
     def step(self) -> bool:
-        """One turn: every link delivers one batch in each direction. Returns whether there was any."""
+        """One iteration: every link delivers one batch in each direction. Returns whether there was any."""
         moved = [link.write() for link in self._ends()]
         moved += [link.deliver() for link in self._ends() if link.is_up]
         return any(moved)

@@ -93,7 +93,7 @@ class Pods:
         return len(slots)
 
     def control(self) -> bool:
-        """One turn of the leading meta node. False: it had nothing to do."""
+        """One planning round of the leading meta node. False: it had nothing to do."""
         commands = plan(self.view, self.targets)
         for command in commands:
             kind = str(command.WhichOneof("op"))

@@ -358,7 +358,7 @@ def test_owner_is_unknown_while_agents_are_out_of_reach(nodes: DiscoveryCluster)
 
 
 def find_owners(nodes: DiscoveryCluster, addresses: list[str]) -> tuple[list[bytes | None], int]:
-    """Look up all addresses in one turn. Returns the hashes of their owners, and the number of requests to each broker."""
+    """Look up all addresses in one iteration. Returns the hashes of their owners, and the number of requests to each broker."""
     sizes: list[int] = []
     responder = nodes["b"].coordinator
 

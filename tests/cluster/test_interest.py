@@ -280,7 +280,7 @@ def test_request_gets_a_reply_from_another_broker(cluster: Cluster) -> None:
 
 
 def test_reply_subject_is_known_before_the_request_arrives(cluster: Cluster) -> None:
-    """Both are sent in the same turn, and the service replies at once."""
+    """Both are sent in the same iteration, and the service replies at once."""
     a, b = cluster["a"], cluster["b"]
     replies = Receiver()
 

@@ -105,7 +105,7 @@ async def test_messages_arrive_in_order(nodes: tuple[LinkedRouter, LinkedRouter]
 async def test_requests_with_new_inboxes_get_replies(
     nodes: tuple[LinkedRouter, LinkedRouter],
 ) -> None:
-    """Each request has its own inbox, and the subscription to it is sent in the same turn."""
+    """Each request has its own inbox, and the subscription to it is sent in the same iteration."""
     a, b = nodes
     b.subscribe(b"service")
     await a.wait_for_interest(1)

@@ -9,7 +9,7 @@ from mq9.testing.clock import ManualClock
 class BackloggedLinks:
     """Links with waiting rows, and the event loop that processes them.
 
-    Each part of the rows takes more than half a turn. The links are names.
+    Each part of the rows takes more than half a slice. The links are names.
     """
 
     def __init__(self):

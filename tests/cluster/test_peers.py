@@ -605,7 +605,7 @@ async def test_lanes_do_not_wait_for_each_other(make: Any) -> None:
 async def test_stop_leaves_no_socket_to_the_garbage_collector(
     make: Any, recwarn: pytest.WarningsRecorder
 ) -> None:
-    """A connection arrives some turns before the stop."""
+    """A connection arrives some iterations before the stop."""
     for iterations in range(6):
         node = await make("a")
         if iterations:

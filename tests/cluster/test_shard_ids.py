@@ -31,7 +31,7 @@ class Sender:
             self.client.command("MAILBOX.CREATE", {"name": box})
 
     def send(self, ids: list[str]) -> None:
-        """The mailboxes take turns."""
+        """The mailboxes alternate."""
         run = [
             (BOXES[number % len(BOXES)], header_block(msg_id=each), b"")
             for number, each in enumerate(ids)

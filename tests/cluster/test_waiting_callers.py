@@ -72,7 +72,7 @@ def usage(pid: int) -> tuple[float, float]:
 
 
 async def wait(task: mq9.Task, kind: int) -> Any:
-    """The callers take turns with the three ways to wait."""
+    """The callers alternate between the three ways to wait."""
     if kind % 3 == 0:
         return await task.result()
     if kind % 3 == 1:

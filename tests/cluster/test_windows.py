@@ -211,7 +211,7 @@ def test_tasks_during_a_slow_commit_have_one_attempt(
     reply = open_window(client, box)
     cluster.loop.run()
     for _ in range(5):
-        # Each of these commits takes one turn.
+        # Each of these commits takes one iteration.
         cluster["b"].commits[cluster.slot(box)].close_batch()
     for _ in range(2):
         sender.publish(f"MSG.SEND.{box}", bytes(size), header_block(task="new"))

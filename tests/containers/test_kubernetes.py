@@ -204,7 +204,7 @@ def test_eviction_waits_for_the_data_of_a_lost_volume(release: Release) -> None:
 
 
 def test_killed_broker_pods_lose_nothing(release: Release) -> None:
-    """All in turn, so that each client loses its own broker."""
+    """All one after another, so that each client loses its own broker."""
     with release.clients().load("Kubernetes: each broker killed", KILLED_S):
         for pod in BROKERS:
             release.kill(pod)

@@ -59,7 +59,7 @@ class Balancer:
     def connect_to_each(self) -> dict[str, RawClient]:
         """Return one client of each broker, by the name of the broker.
 
-        One attempt for each may not suffice, because the connection of `_listens` takes a turn.
+        One attempt for each may not suffice, because the connection of `_listens` counts as one.
         """
         clients: dict[str, RawClient] = {}
         while len(clients) < len(self.brokers):

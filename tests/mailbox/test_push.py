@@ -155,7 +155,7 @@ def test_queue_group_gets_each_message_once(broker: InProcessBroker) -> None:
 
 
 def test_single_messages_rotate_among_members_of_each_group(broker: InProcessBroker) -> None:
-    """With one turn for all groups, one member could get all messages of its group."""
+    """With one rotation for all groups, one member could get all messages of its group."""
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "box"})
     groups = [[broker.client() for _ in range(size)] for size in (2, 4, 3, 2)]

@@ -22,7 +22,7 @@ from tests.meta.fleet import Fleet, Running, SafetyError
 
 ADDRESSES = {f"n{number}": Member(f"host{number}", 1, 2) for number in range(9)}
 FAULTS = ("crash", "crash of all", "isolation")
-ROUNDS_MAX = 150  # of five turns each
+ROUNDS_MAX = 150  # of five iterations each
 FAULT_ROUNDS = 6
 
 

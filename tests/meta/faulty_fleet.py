@@ -143,7 +143,7 @@ class FaultyFleet(Fleet):
     # --- A network with few losses ------------------------------------------------------------------------------------
 
     def serve(self, iterations: int) -> None:
-        """Elect and propose for some turns."""
+        """Elect and propose for some iterations."""
         for iteration in range(iterations):
             if iteration % 5 == 0:
                 self.time_out(self.rng.choice(list(self.up)))

@@ -59,7 +59,7 @@ class Planned:
         try:
             RULES[kind](change, op)
         except Refused as refused:
-            # another command of the same turn has changed the shard
+            # another command of the same round has changed the shard
             if refused.outcome != meta.STALE:
                 raise
             return

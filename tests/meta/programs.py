@@ -63,7 +63,7 @@ def say(text: str) -> None:
 
 
 class HastyRaft(RaftNode):
-    """Replies first, and syncs a few turns later."""
+    """Replies first, and syncs a few iterations later."""
 
     iterations = 0
 

@@ -165,7 +165,7 @@ class Journal:
 
 @dataclass
 class Interpreter:
-    """The agent. Subtasks go to the two `addresses` in turn. `on_point` is called wherever a crash would be interesting."""
+    """The agent. Subtasks go to the two `addresses` alternately. `on_point` is called wherever a crash would be interesting."""
 
     addresses: tuple[str, str]
     outbox: str

@@ -511,7 +511,7 @@ def test_repeated_request_needs_no_commit(
         wait(broker, 10)
         if step == 20:
             broker.restart()
-        assert broker.send(verb, body) == [None]  # without a turn of the loop
+        assert broker.send(verb, body) == [None]  # without an iteration of the loop
         assert broker.discover()["agents"][0]["last_seen_ms"] == broker.clock.wall_ms()
     broker.run_until_indexed()
     assert (rows(broker), model.texts) == before

@@ -250,7 +250,7 @@ def test_sort_in_steps_is_stable() -> None:
 
 
 def test_scan_on_a_busy_broker_needs_fewer_iterations() -> None:
-    """Otherwise the long turns of other work would make searches time out."""
+    """Otherwise the long iterations of other work would make searches time out."""
 
     def iterations(iteration_s: float) -> int:
         clock = ManualClock()

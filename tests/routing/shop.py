@@ -88,7 +88,7 @@ class Shop:
         for host in self.site.brokers:
             host.broker.registry.pauses.gap_ms_max = math.inf  # The jump is no pause of the broker.
             host.broker.registry.tick()
-        # Searches run on a thread, in turns. A check and its evacuation need up to six of them.
+        # Searches run on a thread, in slices. A check and its evacuation need up to six of them.
         for _ in range(8):
             self.site.advance(0.01)
             self.route()

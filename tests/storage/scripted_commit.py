@@ -25,7 +25,7 @@ class Loop:
         self.from_threads: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
 
     def turn(self) -> None:
-        """Run all calls that are ready now. The calls that they schedule wait for the next turn."""
+        """Run all calls that are ready now. The calls that they schedule wait for the next iteration."""
         for _ in range(len(self.ready)):
             self.ready.popleft()()
 

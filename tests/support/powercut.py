@@ -551,7 +551,7 @@ class Cut:
 def power_cuts(
     trace: Trace, root: Path, count: int, seed: int, first_moment: int = 0
 ) -> Iterator[Cut]:
-    """`count` cuts at moments in the whole trace, with all plans in turn. The same seed gives the same cuts.
+    """`count` cuts at moments in the whole trace, with all plans one after another. The same seed gives the same cuts.
 
     Half of the moments are next to a sync or to output, where errors are most likely.
     """

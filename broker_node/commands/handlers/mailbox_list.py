@@ -16,7 +16,7 @@ from mq9.common.config.limits import LISTED_MESSAGES_MAX, SCAN_ROW_BYTES
 from mq9.errors import NotLoaded
 from mq9.protocol.priority import NAMES
 
-# The scan reads this many rows before other requests have their turn.
+# The scan reads this many rows before other requests run.
 _CHUNK: Final = internal_bound("commands.mailbox_list.chunk", 128)
 
 

@@ -240,7 +240,7 @@ def _purge(request: Request, mailbox: Mailbox, kind: _Kind, start: bytes, user: 
     removals = _Removals()
     for _ in range(_PAGE):
         yield _ROWS_PER_REMOVAL
-        # Between two turns, the mailbox can be removed, or dropped from memory.
+        # Between two iterations, the mailbox can be removed, or dropped from memory.
         mailbox = request.mailbox()
         try:
             start = _purge_next(request.partition, mailbox, kind, start, user, removals)

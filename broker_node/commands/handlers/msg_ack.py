@@ -235,7 +235,7 @@ def _outcome(body: AckRequest, *, nack: bool) -> Outcome:
 
 
 def lease_ms(request: Request, mailbox: Mailbox, ack_wait_ms: int | None) -> int:
-    """Return the length of a lease: that of the request, the mailbox or the broker, in turn."""
+    """Return the length of a lease: that of the request, else the mailbox, else the broker."""
     default = mailbox.definition.ack_wait_ms or request.partition.settings.ack_wait_ms
     return bounded(
         "ack_wait_ms", ack_wait_ms, default, limits.ACK_WAIT_MS_MIN, limits.ACK_WAIT_MS_MAX

@@ -236,7 +236,7 @@ class SendBurst(RequestBurst):
     __slots__ = ()
 
     # A batch of messages with options ends after so many, which take about 2 ms. The rest of the
-    # burst can then wait for the client's next turn. None: no limit.
+    # burst can then wait for the client's next slice. None: no limit.
     admitted_max: ClassVar[int | None] = 64
 
     def _stage(self, partition: Partition, burst: list[Publish]) -> int:

@@ -103,7 +103,7 @@ def _has_news(store: TaskStore, mailbox: Mailbox, task: bytes, after: int, mark:
 def _on_news(
     request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest, failure: Mq9Error | None
 ) -> None:
-    """Reply after the wait. A reply with events or a large result takes turns with other scans."""
+    """Reply after the wait. A reply with events or a large result is built as a scan."""
     if failure is not None:
         request.fail(failure)
         return

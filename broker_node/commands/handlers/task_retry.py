@@ -133,7 +133,7 @@ def _search(request: Request, task: bytes, name: str) -> Generator[int, None, _F
     generation = store.get_durable(request.mailbox(), task).generation
     after = 0
     while True:
-        # Between two turns, the mailbox can be removed, or dropped from memory.
+        # Between two iterations, the mailbox can be removed, or dropped from memory.
         mailbox = request.mailbox()
         record = store.get_durable(mailbox, task)
         rows, after = read_steps(mailbox, task, record.log or StepLog(0), after, STEP_PAGE_MAX)

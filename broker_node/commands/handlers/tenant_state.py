@@ -74,7 +74,7 @@ class _TenantScan:
     """One TENANT.STATE. It replies after its scan, and after all removals that it has begun.
 
     Each source of items is a generator. It yields None for work that has found nothing, so that
-    the scan can take turns with other requests.
+    the scan can yield to other requests.
     """
 
     def __init__(self, request: Request, body: StateRequest) -> None:

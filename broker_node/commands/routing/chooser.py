@@ -341,7 +341,7 @@ class AgentChooser:
             backlog is None,
             backlog or 0,
             -candidate.confidence,
-            load.newest,  # Idle agents with the same confidence take turns.
+            load.newest,  # Idle agents with the same confidence alternate.
         )
 
     # --- The explanation --------------------------------------------------------------------------

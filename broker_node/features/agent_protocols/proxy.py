@@ -1,8 +1,8 @@
 """`Proxy`: acts in the broker for one client, with its present rights, while it is connected.
 
 A proxy does what the library of an mq9 client would do, so it is written as coroutines. They need
-no asyncio, and await only the methods of this file, which continue in a later turn of the event
-loop.
+no asyncio, and await only the methods of this file, which continue in a later iteration of the
+event loop.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class CoroutineQueue(Generic[T]):
     async def get(self, timeout_s: float | None = None) -> T | None:
         """The next value; None after the time, or after `wake`.
 
-        Other work of the broker has its turn first.
+        Other work of the broker runs first.
         """
         timer = None
         if timeout_s is not None and not self.items:

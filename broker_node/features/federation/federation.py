@@ -43,7 +43,7 @@ from mq9.errors import error
 if TYPE_CHECKING:
     from broker_node.core.cluster import ClusterView, MailboxRouter
 
-_RESUME_S: Final = 600.0  # After an outage, each queue of a peer has had several turns by then.
+_RESUME_S: Final = 600.0  # After an outage, each queue of a peer has sent several batches by then.
 _TICK_S: Final = 1.0
 _FEW_QUEUES: Final = 1000  # A request can read so many without a delay for others.
 _hellos: Final = msgspec.json.Decoder(Hello)

@@ -37,7 +37,7 @@ QUEUED_BYTES_MAX: Final = 2 * PEER_CALLS_BYTES_MAX  # With more, a link takes no
 # The frames that a correct peer has begun are among those that it has queued.
 _INCOMPLETE_BYTES_MAX: Final = 2 * (QUEUED_BYTES_MAX + PEER_FRAME_BYTES_MAX)
 _IDS_MAX: Final = 64  # of one frame
-_BULK_EVERY: Final = 4  # Bulk gets every fourth turn, so that large calls cannot stop it.
+_BULK_EVERY: Final = 4  # Bulk gets every fourth frame, so that large calls cannot stop it.
 _SIZE: Final = struct.Struct(">I")
 
 

@@ -70,7 +70,7 @@ from mq9.protocol.headers import is_sealed
 
 log = logging.getLogger("mq9.peers")
 
-# After so many messages, other clients have their turn.
+# After so many messages, other clients run.
 _LETTERS_PER_SLICE: Final = internal_bound("federation.inbox.letters_per_slice", 128)
 _SWEEP_S: Final = 3600.0
 _SWEEP_ROWS: Final = internal_bound("federation.inbox.sweep_rows", 1000)

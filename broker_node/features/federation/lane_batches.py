@@ -30,7 +30,7 @@ from mq9.errors import RETRY_AFTER, Mq9Error, RequestError
 START: Final = "PEER.START"
 
 _PREFIX: Final = b"$mq9.IN.PEER."
-# One request has so many notes. Each can change all ancestors of its task in the same turn.
+# One request has so many notes. Each can change all ancestors of its task in the same iteration.
 _NOTES_TOGETHER: Final = internal_bound("federation.lane_batches.notes_together", 32)
 _batches: Final = msgspec.msgpack.Decoder(MessageBatch)
 

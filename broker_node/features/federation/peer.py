@@ -1,7 +1,7 @@
 """One other cluster as this broker sees it: the way there, and the queues that wait for it.
 
-A queue with messages (a `Backlog`) asks for a *turn*, in which it may send one batch. The peer
-gives turns while it is reachable, and while the batches without a receipt leave capacity. Each
+A queue with messages (a `Backlog`) asks for a *permit*, with which it may send one batch. The peer
+gives permits while it is reachable, and while the batches without a receipt leave capacity. Each
 receipt and each new link therefore calls `pump`.
 """
 
@@ -80,7 +80,7 @@ class Peer:
         self._by_address: dict[bytes, set[Backlog]] = {}
         self._critical = _Traffic()
         self._bulk = _Traffic()
-        self._waiting: set[Backlog] = set()  # A backlog waits for at most one turn.
+        self._waiting: set[Backlog] = set()  # A backlog waits for at most one permit.
         self._calls = Shares(PEER_CALLS_BYTES_MAX)  # bytes of the open calls of clients
         self._hooks = hooks
         self._permits_given = 0  # in this iteration of the event loop
@@ -203,9 +203,10 @@ class Peer:
         return self._critical if is_critical else self._bulk
 
     def wait_for_permit(self, backlog: Backlog, account: str) -> None:
-        """Queue a backlog for its turn.
+        """Queue a backlog for a permit.
 
-        It gets the turn when there is a way to the peer, and capacity on that way. Users alternate.
+        It gets the permit when there is a way to the peer, and capacity on that way. Users
+        alternate.
         """
         if backlog not in self._waiting:
             self._waiting.add(backlog)
@@ -213,9 +214,9 @@ class Peer:
         self.pump()
 
     def drop_ended(self) -> None:
-        """Drop ended backlogs from the turns, if they outnumber the others.
+        """Drop ended backlogs from the queues, if they outnumber the others.
 
-        Without a link, no turn removes the backlogs that have expired, or whose partition has
+        Without a link, no permit removes the backlogs that have expired, or whose partition has
         closed.
         """
         if len(self._waiting) > 2 * len(self.backlogs):
@@ -226,7 +227,7 @@ class Peer:
                 self._traffic(backlog.is_critical).waiting.add("", backlog)
 
     def pump(self) -> None:
-        """Give turns while there is capacity."""
+        """Give permits while there is capacity."""
         self._give_permits(self._critical)
         self._give_permits(self._bulk)
 
@@ -247,7 +248,7 @@ class Peer:
         self.pump()
 
     def send_batch(self, call: Call, done: Answered, *, is_critical: bool) -> None:
-        """Send the batch of a backlog that has its turn."""
+        """Send the batch of a backlog that has a permit."""
         traffic = self._traffic(is_critical)
         # A large message counts as one batch, so that other mailboxes need not wait for it.
         size = min(len(call.body), self.batch_sizes.one_bytes) + PEER_CALL_BYTES

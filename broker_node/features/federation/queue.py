@@ -119,7 +119,7 @@ class Queue:
     """The messages for one mailbox of a peer.
 
     Its cycle is `wake`, `_continue`, `on_permit`, `_on_answer`, `_remove`, and `wake` again. In
-    between, it waits for a timer, its turn, a receipt, a commit, its sibling or a grant. It closes
+    between, it waits for a timer, a permit, a receipt, a commit, its sibling or a grant. It closes
     when it has neither stored nor staged messages.
 
     `row` has the totals, including staged changes, and a failed commit takes its change back. The
@@ -153,7 +153,7 @@ class Queue:
         self._timer: Timer | None = None
         self._batch: list[Row] | None = None  # the rows whose receipt the queue waits for
         self._purges: list[_Purge] = []
-        self._is_busy = False  # It ignores turns until its timer, receipt or commit has come.
+        self._is_busy = False  # It ignores permits until its timer, receipt or commit has come.
         self._is_removing = False  # The removal wakes the queue when it has ended.
         self._waits_for_sibling = False
         self._is_stopped = False  # Its only sender lacks the grant.
@@ -257,7 +257,7 @@ class Queue:
             self._timer = None
 
     def _continue(self) -> None:
-        """Remove what is purged or has expired, and wait for a turn."""
+        """Remove what is purged or has expired, and wait for a permit."""
         self._timer = None
         self._is_busy = self._is_removing = self._waits_for_sibling = False
         self._end_stop()
@@ -476,7 +476,7 @@ class Queue:
         if self._peer.is_connected:
             self._retry(describe(failure))
         else:
-            self.wake()  # The next link gives the turn.
+            self.wake()  # The next link gives the permit.
 
     def _on_receipt(self, rows: list[Row], receipt: Receipt) -> None:
         """Remove what the peer has stored or refused, and adapt the size of the next batch."""
@@ -590,7 +590,7 @@ class Queue:
             stage(None)
 
     def _begin_removal(self, obstacle: str) -> Callable[[], None]:
-        """Ignore turns during a removal, and return the function that continues after it."""
+        """Ignore permits during a removal, and return the function that continues after it."""
         self._is_busy = self._is_removing = True
         return partial(self._retry, obstacle) if obstacle else self.wake
 

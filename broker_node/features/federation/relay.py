@@ -98,7 +98,7 @@ class Relay:
         self._choose()
 
     def _choose(self) -> None:
-        """Choose for each peer another broker that has a link to it, and give waiting turns."""
+        """Choose for each peer another broker that has a link to it, and give out permits."""
         ways = {
             status.name: node
             for node, statuses in self.statuses.items()

@@ -122,7 +122,7 @@ class Visitor:
             self._relay(call, on_reply)
 
     async def _run(self, call: Call) -> None:
-        """Run one request of a batch, in a turn of its own. Raises the error in its reply."""
+        """Run one request of a batch, in an iteration of its own. Raises the error in its reply."""
         await wait(self._host.hooks.call_soon)
         if not self._port.presence.is_connected:
             raise error("UNAVAILABLE", reason="the link has closed")

@@ -2,7 +2,7 @@
 
 A run stages the message and the next time of its schedule in one atomic block. So each time runs
 once, whichever broker leads the slot. The partition has one timer, for the earliest entry of all
-its queues (store.py). When it fires, a *round* runs some entries, in turns with the scans of
+its queues (store.py). When it fires, a *round* runs some entries, interleaved with the scans of
 clients. The next round begins when this one is durable.
 
     _on_timer -> _round -> _on_entry -> _run (which time?) -> _attempt -> _store -> _send

@@ -73,7 +73,7 @@ class Announcer:
         self._pause_timer = self._step_in(max(self._pause_s, at_least_s))
 
     def _step(self) -> int:
-        """Wait for the turn of a call, if the mailbox has a new question."""
+        """Queue a call, if the mailbox has a new question."""
         self._pause_timer = None
         found = self._find_work()
         if found is not None:
@@ -104,7 +104,7 @@ class Announcer:
         return mailbox.backend.is_writable and not self._mailboxes.storage_failure
 
     def _make_call(self) -> WebhookCall | None:
-        """Return the call whose turn has come. Its question may have an answer by now."""
+        """Return the call that may begin now. Its question may have an answer by now."""
         found = self._find_work()
         if found is None:
             return None

@@ -1,6 +1,6 @@
 """The calls of the webhooks of all partitions.
 
-Few run at the same time, and users take turns. No IO: see sender.py.
+Few run at the same time, and users are served round-robin. No IO: see sender.py.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from mq9.common.net.networks import Networks
 if TYPE_CHECKING:
     from mq9.common.net.http_post import Outcome
 
-# In one turn of the event loop, only so many calls begin. Each examines all groups of its mailbox
-# again, and thousands may not be needed any more.
+# In one iteration of the event loop, only so many calls begin. Each examines all groups of its
+# mailbox again, and thousands may not be needed any more.
 _BEGUN_PER_SLICE: Final = 4
 
 
@@ -32,7 +32,7 @@ class WebhookCall(NamedTuple):
     done: Callable[[Outcome], None]
 
 
-# Returns the request when it has its turn, so that its signature is new. None: it is not needed any
+# Returns the request when it may begin, so that its signature is new. None: it is not needed any
 # more.
 MakeCall = Callable[[], WebhookCall | None]
 
@@ -60,12 +60,12 @@ class WebhookCalls:
         self.webhooks = Shares(WEBHOOKS_MAX)
         self.observed: set[object] = set()
         self._running = Shares(WEBHOOK_CALLS_MAX)
-        self._waiting: dict[str, deque[MakeCall]] = {}  # by account; the next turn is first
+        self._waiting: dict[str, deque[MakeCall]] = {}  # by account; in round-robin order
         self._hooks = hooks
-        self._begun = 0  # in this turn of the event loop
+        self._begun = 0  # in this iteration of the event loop
 
     def add(self, account: str, make: MakeCall) -> None:
-        """Make a call when this account has its turn."""
+        """Make a call when this account is next."""
         self._waiting.setdefault(account, deque()).append(make)
         self._begin_next()
 

@@ -9,7 +9,7 @@ Each webhook is in one of four states:
     idle      no work waits, and no worker has messages. The mailbox's next commit starts the timer
     timed     a timer examines the mailbox (`find_work`): after a commit, after a pause, or
               regularly while workers are busy
-    calling   the call waits for its turn, or runs (calls.py). Its end starts the timer
+    calling   the call is queued, or runs (calls.py). Its end starts the timer
     stopped   its author lacks a right, whose return starts the timer
 
 Each examination also wakes the `Announcer` of a webhook for questions, which has its own calls.
@@ -445,7 +445,7 @@ class Webhooks(PartitionPart):
     # --- Calling ----------------------------------------------------------------------------------
 
     def _make_call(self, watch: _Watch) -> WebhookCall | None:
-        """Return the call whose turn has come, or None if it is no longer needed or permitted.
+        """Return the call that may begin now, or None if it is no longer needed or permitted.
 
         A worker may have come meanwhile.
         """

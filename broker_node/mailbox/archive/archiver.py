@@ -129,7 +129,7 @@ class Archiver:
         self._new_key = b""  # The key of the current block, until its commit returns.
         # The messages that were deleted between `_begin` and `_make`, as (mailbox id, msg_id).
         self._deleted: set[tuple[int, int]] | None = None
-        self._blocks_left = 0  # How many blocks the mailbox may fill before others have a turn.
+        self._blocks_left = 0  # How many blocks the mailbox may fill before it yields to others.
         # The last id of each mailbox when it had no complete block. Only a new message changes
         # that.
         self._seen: dict[int, int] = {}

@@ -333,7 +333,7 @@ class DeadLetters:
     def enqueue(
         self, mailbox: Mailbox, group: Group, delivery: Delivery, *, has_failed: bool = False
     ) -> None:
-        """Add a dead letter to those that are moved in a later turn."""
+        """Add a dead letter to those that are moved in a later iteration."""
         if mailbox.waiting_letters is None:
             mailbox.waiting_letters = WaitingLetters()
             self._schedule_next(mailbox, has_failed=has_failed)

@@ -10,7 +10,7 @@ Each *run* does a limited amount of these jobs:
 3. Make space in mailboxes that will soon be full (tasks/pressure.py and retention.py).
 4. Delete old events of the audit log.
 
-A run takes turns with the scans of clients, so a million rows that expire together cause many small
+A run alternates with the scans of clients, so a million rows that expire together cause many small
 commits and no long pause. While there is more to delete, the next run begins when the last one is
 durable. Each call of `step` also updates `is_writable` of the two backends.
 """
@@ -154,7 +154,7 @@ class Reclaimer:
 
     @staticmethod
     def _scan_owner(backend: StorageBackend) -> int:
-        """Return the id under which a backend takes turns with the scans of clients.
+        """Return the id under which a backend alternates with the scans of clients.
 
         Each backend of a broker has its own negative id, because no connection has such an id.
         """

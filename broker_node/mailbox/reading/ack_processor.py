@@ -414,7 +414,8 @@ class AckProcessor:
         """Make a dead letter of a message. `letters_before` counts those of the same request.
 
         The move can take longer than the reply: it may wait for another broker, for the archive or
-        for a later turn. So the row says that the message is dead, and the next broker moves it.
+        for a later iteration. So the row says that the message is dead, and the next broker moves
+        it.
         """
         has_dead_letter_mailbox = bool(mailbox.definition.dead_letter)
         # Without a dead-letter mailbox, rules may route the letter themselves. Such a letter gets

@@ -26,7 +26,7 @@ from broker_node.storage.layout import TIERS, StepRow, step_key, unpack_u64
 from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.config.limits import FAIR_GAPS_MAX
 
-# A group reaches at least this many at a time, so that the turns of fair keys see most of them.
+# A group reaches at least this many at a time, so that the rotation of fair keys sees most of them.
 _READY_MIN: Final = 100
 
 

@@ -3,7 +3,7 @@
     question                        answer
     how many messages?              `rate_limit`: pace.py
     of which tier?                  the most urgent, or one that `overtake_limit` messages passed
-    which message of the tier?      that of the key whose turn it is: key_rotation.py
+    which message of the tier?      that of the next key, round-robin: key_rotation.py
     may the group get it now?       `key_limit`: key_places.py
 
 Other mailboxes never come here, and taker.py reads a tier in which no message with a key waits.
@@ -190,8 +190,8 @@ class FairTaker:
                 overtaken[tier] = 0
             if is_drained:
                 tiers.remove(tier)
-            # A forced delivery overtakes nothing. Otherwise a small limit would give most turns to
-            # the least urgent tier.
+            # A forced delivery overtakes nothing. Otherwise a small limit would give most
+            # deliveries to the least urgent tier.
             if due is None:
                 for other in waiting:
                     overtaken[other] += taken
@@ -199,9 +199,9 @@ class FairTaker:
     def _take_tier(
         self, mailbox: Mailbox, group: Group, fair: Fairness, tier: int, batch: FetchBatch
     ) -> None:
-        """Fill the batch from one tier: in turns if possible, otherwise by id."""
+        """Fill the batch from one tier: round-robin by key if possible, otherwise by id."""
         cursor = group.tiers[tier]
-        # Returned messages take turns too, and they are between the floor and the position.
+        # Returned messages join the rotation too, and they are between the floor and the position.
         after_id = cursor.floor if cursor.ready else cursor.last_delivered_id
         has_keys = has_keys_after(mailbox, tier, after_id)
         needs_rotation = (
@@ -238,7 +238,7 @@ class FairTaker:
     def _take_oldest(
         self, mailbox: Mailbox, group: Group, fair: Fairness, tier: int, batch: FetchBatch
     ) -> None:
-        """Fill the batch by id, without turns.
+        """Fill the batch by id, without the rotation of keys.
 
         This serves the push dispatcher, and groups at a limit of their memory.
         """

@@ -19,7 +19,8 @@ from mq9.errors import Mq9Error
 from mq9.protocol.headers import task_in
 from mq9.protocol.message import Fetched
 
-# After so many rows without a message, a FETCH returns what it has, or continues in a later turn.
+# After so many rows without a message, a FETCH returns what it has, or continues in a later
+# iteration.
 _SKIPPED_ROWS_MAX: Final = internal_bound("reply.fetch_skipped_rows", 1000, least=2)
 
 
@@ -76,7 +77,7 @@ class FetchBatch:
         return self.rows_skipped < _SKIPPED_ROWS_MAX
 
     def postpone(self) -> None:
-        """End the search as incomplete, so that it is repeated after other work has had a turn."""
+        """End the search as incomplete, so that it is repeated after other work has run."""
         self.rows_skipped = _SKIPPED_ROWS_MAX
 
     def take_place(self, delivery: Delivery, header: bytes) -> bool:

@@ -5,7 +5,7 @@ Every request is a `LongPoll`, which passes through these stages:
     deferred   It waits for a commit: that of earlier messages, or that of its new group.
     attempt    `_attempt` leases messages at once. taker.py selects them.
     searching  The request must read many rows, for example because it filters by tags, or has no
-               group. It takes turns with other scans (scans.py), and examines each message once.
+               group. It alternates with other scans (scans.py), and examines each message once.
     waiting    It has found nothing, and has `wait_ms`. `wake` makes a new attempt for it.
     finished   `LongPoll.done` is None. A request can end in any stage, for example with its
                connection, so each continuation checks this first.
@@ -14,11 +14,11 @@ A *window* is a FETCH that stays open. It never leaves the waiting stage when it
 each delivery to it has a lease of its own. `on_stored` passes a new message to a window without
 reading it from the store.
 
-Waiting requests take turns: a window that has received messages goes to the back of the line. If a
-worker misses the end of a lease or a time limit, it is *silent*, and its requests get nothing until
-its client shows a sign of life (`Presence.probe`). Otherwise a frozen process could use up all
-attempts of a message. See docs/design/mailboxes.md#attempts. parking.py takes requests out of the
-line while they cannot get a message.
+Waiting requests are served round-robin: a window that has received messages goes to the back of the
+line. If a worker misses the end of a lease or a time limit, it is *silent*, and its requests get
+nothing until its client shows a sign of life (`Presence.probe`). Otherwise a frozen process could
+use up all attempts of a message. See docs/design/mailboxes.md#attempts. parking.py takes requests
+out of the line while they cannot get a message.
 """
 
 from __future__ import annotations
@@ -351,7 +351,7 @@ class Fetcher:
             elif poll.params.presence.is_silent and not poll.is_searching:
                 self._wait_for_life(poll)
             elif (group := mailbox.groups.get(name)) is None or self._capacity(group, poll) > 0:
-                skipped.add(name)  # The request has the next turn, which no window may take.
+                skipped.add(name)  # The request is next, and no window may overtake it.
         parking = mailbox.waiters.parking
         has_unread = parking is not None and parking.has_unread
         if has_unread or mailbox.waiters.has_subscribers or not tried_in_vain <= served:
@@ -455,7 +455,7 @@ class Fetcher:
     # --- Searches ---------------------------------------------------------------------------------
 
     def _search(self, poll: LongPoll) -> None:
-        """Read messages, in turns with other requests, until some match or all are examined."""
+        """Read messages, yielding to other requests, until some match or all are examined."""
         if not poll.is_searching:
             poll.is_searching = True
             scan = self._search_group(poll) if poll.params.group else self._search_mailbox(poll)
@@ -681,7 +681,7 @@ class Fetcher:
                     self.mailboxes.report_corruption(mailbox, failure)
 
     def _retry_long_polls(self, mailbox: Mailbox, groups: set[str] | None) -> None:
-        """Retry the waiting requests of these groups, or all, in the order of their turns."""
+        """Retry the waiting requests of these groups, or all, in the order of the line."""
         waiters = mailbox.waiters
         if len(waiters.long_polls) == 1 and waiters.parking is None:
             self._retry(next(iter(waiters.long_polls)))

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 CHECK_AFTER_S: Final = 0.25  # New messages wait this long, so that one commit dismisses many.
 _CHUNK: Final = internal_bound("mailbox.fixed_tags.chunk", 128)  # The rows of one read.
-# After this much work for one mailbox, its changes are committed, and the next one has its turn.
+# After this much work for one mailbox, its changes are committed, and the next one begins.
 _SLICE_ROWS: Final = internal_bound("mailbox.fixed_tags.slice_rows", 4000)
 _REQUEST_ROWS: Final = 4000  # A request checks up to this many rows itself, in about 10 ms.
 _TESTS_PER_ROW: Final = 10  # Testing a message for this many groups takes as long as reading it.
@@ -65,7 +65,7 @@ class FixedTags:
         self._reader = reader
         self._mailboxes = reader.mailboxes
         self._stage = stage
-        self._planned: dict[Mailbox, None] = {}  # In the order of their turns.
+        self._planned: dict[Mailbox, None] = {}  # In round-robin order.
         self._timer: Timer | None = None
         self._is_running = False
         self._is_closed = False
@@ -165,7 +165,7 @@ class FixedTags:
         self._mailboxes.scans.run(_SCAN_OWNER, self._check_all(due), self._on_ended)
 
     def _check_all(self, due: list[Mailbox]) -> Scan:
-        """Give each mailbox turns until it is checked. Newly planned ones join a long run."""
+        """Give each mailbox slices until it is checked. Newly planned ones join a long run."""
         while due:
             unfinished: dict[Mailbox, None] = {}
             for mailbox in due:

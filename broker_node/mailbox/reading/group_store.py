@@ -126,7 +126,8 @@ class GroupStore:
         if delivery_rows:
             self.reader.mailboxes.events.on_deliveries_loaded(mailbox, delivery_rows)
         if mailbox.definition.group_keep_s:
-            # Remove unused groups in a later turn, because the current request needs its group.
+            # Remove unused groups in a later iteration, because the current request needs its
+            # group.
             timers, clock = self.reader.mailboxes.timers, self.reader.mailboxes.clock
             mailbox.group_upkeep.timer = timers.at(
                 clock.monotonic_s(), self._remove_unused, mailbox

@@ -68,7 +68,7 @@ class HandOver:
         rows_left = SHARD_DELIVERIES_MAX if is_of_many else DELIVERIES_MAX
         for mailbox, group in self._groups():
             if mailbox.backend.is_memory and mailbox.waiters.windows and mailbox.staged.tasks:
-                # This lasts for one turn. A closed partition could not take the task back.
+                # This lasts for one iteration. A closed partition could not take the task back.
                 return "a task in memory is being delivered"
             if group.claimed:
                 return "a queue group has not received its messages"

@@ -1,4 +1,4 @@
-"""Lets the fair keys of one tier take turns in a group, with one message each.
+"""Serves the fair keys of one tier round-robin in a group, with one message each.
 
 Messages without a key count as one more key. For each key with waiting messages, memory holds only
 a position; the index (fair_index.py) has the messages. To find these keys, the group reads the
@@ -59,7 +59,7 @@ class KeyRotation:
         self._group = group
         self._tier = tier
         self._cursor = group.tiers[tier]
-        # The queues by digest. The first one has the next turn.
+        # The queues by digest. The first one is served next.
         self._queues: OrderedDict[bytes, _KeyQueue] = OrderedDict()
         self._blocked: dict[bytes, _KeyQueue] = {}  # The queues of keys without a free place.
         self._seen_id = 0  # The queues know all waiting messages up to this id.
@@ -92,7 +92,7 @@ class KeyRotation:
             rows += self._find_keys()
 
     def deliveries(self, batch: FetchBatch) -> Iterator[Delivery]:
-        """Yield READY deliveries in the order of the turns, until the batch is full.
+        """Yield READY deliveries round-robin by key, until the batch is full.
 
         The caller must offer each of them to the batch.
         """
@@ -156,7 +156,7 @@ class KeyRotation:
     def _find_keys(self) -> int:
         """Read the next part of the index, and return the work in rows.
 
-        A key without a queue gets one, with the last turn.
+        A key without a queue gets one, at the back of the rotation.
         """
         queues, blocked = self._queues, self._blocked
         seen_id = max(self._seen_id, self._cursor.last_delivered_id)
@@ -173,7 +173,7 @@ class KeyRotation:
         return len(found) // _KEYS_PER_ROW
 
     def _sort_returned(self, batch: FetchBatch) -> None:
-        """Move a READY delivery to the queue of its key, so that retries use the key's turns."""
+        """Move a READY delivery to the queue of its key, so that retries count for that key."""
         delivery = self._group.pop_ready(self._tier)
         if delivery is None:
             return
@@ -195,13 +195,13 @@ class KeyRotation:
             queue.returned.clear()
 
     def unblock(self, digest: bytes) -> None:
-        """Let a key take turns again, because it may have a free place."""
+        """Return a key to the rotation, because it may have a free place."""
         queue = self._blocked.pop(digest, None)
         if queue is not None:
             self._queues[digest] = queue
 
     def unblock_all(self) -> None:
-        """Let all keys take turns again, because the limit has changed."""
+        """Return all keys to the rotation, because the limit has changed."""
         self._queues.update(self._blocked)
         self._blocked.clear()
 

@@ -123,7 +123,7 @@ DISCONNECTED: Final = "the worker disconnected"
 STORE_AFTER_S: Final = 1.0
 
 # One ACK moves this many dead letters at once, and one timer ends this many attempts. The rest
-# follow in later turns of the event loop.
+# follow in later iterations of the event loop.
 FAILURES_PER_SLICE: Final = internal_bound("mailbox.leases.failures_per_slice", 25)
 # After this many rows, a timer stores no further lease.
 _STORED_PER_SLICE: Final = internal_bound("mailbox.leases.stored_per_slice", 250)
@@ -174,7 +174,7 @@ class LeaseEvents(Protocol):
         """These attempts have reached their time limit, and must end."""
 
     def on_waiting_letter(self, mailbox: Mailbox, group: Group, delivery: Delivery) -> None:
-        """This dead letter must move in a later turn."""
+        """This dead letter must move in a later iteration."""
 
 
 @holds(for_requests="closing", for_clients="groups_of")
@@ -622,8 +622,9 @@ class Leases:
     def on_disconnected(self, owner: ConnectionId) -> None:
         """End the ordinary leases of a closed connection. Fenced ones wait for their worker.
 
-        What takes longer than SCANS_S continues in later turns. Meanwhile, a group that still has
-        such leases delivers nothing (`release_closed`), so later messages do not overtake theirs.
+        What takes longer than SCANS_S continues in later iterations. Meanwhile, a group that still
+        has such leases delivers nothing (`release_closed`), so later messages do not overtake
+        theirs.
         """
         self.finish_closing(owner)
         if groups := self.groups_of.pop(owner, None):

@@ -1,4 +1,4 @@
-"""Counts the lag of a group beyond GROUP_LAG_COUNT_MAX, in turns with other scans."""
+"""Counts the lag of a group beyond GROUP_LAG_COUNT_MAX, interleaved with other scans."""
 
 from __future__ import annotations
 

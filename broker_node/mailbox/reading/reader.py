@@ -157,7 +157,7 @@ class MessageReader:
 
         The message is None if it has expired or is corrupt, so that the caller can count the rows
         that it reads. If it is NotLoaded, the caller must wait for the download, and can then
-        continue to iterate. A caller that takes several turns needs a `snapshot`.
+        continue to iterate. A caller that takes several iterations needs a `snapshot`.
         """
         if not _may_have(mailbox, tier, snapshot):
             return
@@ -226,7 +226,7 @@ class MessageReader:
         self, mailbox: Mailbox, after_id: int, params: FetchParams, messages: list[Fetched]
     ) -> Scan:
         """Scan for a FETCH without a group: add the next messages to `messages`, by tier."""
-        # Messages can arrive between two turns. Those of a later tier would then be returned
+        # Messages can arrive between two iterations. Those of a later tier would then be returned
         # without those of an earlier one, and a reader that continues after them would skip these.
         snapshot = self.snapshots.open(mailbox)
         try:

@@ -4,7 +4,8 @@ A replacement removes one row and adds another with a higher id. A reader that e
 would find neither, in two cases (docs/design/mailboxes.md#message-keys):
 
 - The store has the replacement, but its commit has not returned. `committed_rows` adds the message.
-- It was committed while a read of several turns or pages was under way. That read has a `Snapshot`.
+- It was committed while a read of several iterations or pages was under way. That read has a
+  `Snapshot`.
 
 Between two pages, the snapshot serves the loop that passes `end_id`. Such snapshots are a cache of
 32 entries and 8 MiB per shard. A new leader has none, and one that would need the file of a
@@ -113,7 +114,7 @@ class Snapshot:
             raise error("UNAVAILABLE", reason=reason)
 
     def between(self, tier: int, after_id: int, until_id: int) -> Iterator[_Kept]:
-        """Yield the kept messages in (after_id, until_id]. Use them within the same turn."""
+        """Yield the kept messages in (after_id, until_id]. Use them within the same iteration."""
         if messages := self.tiers.get(tier):
             for msg_id in messages.irange(after_id + 1, until_id):
                 yield msg_id, messages[msg_id]

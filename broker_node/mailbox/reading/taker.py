@@ -371,7 +371,7 @@ class Taker:
     ) -> None:
         """Move the position over a message that the group has reached ahead.
 
-        If it is still READY, offer it, because its turn has come.
+        If it is still READY, offer it, because it is next.
         """
         group.catch_up(delivery)
         if delivery.state == READY:

@@ -68,7 +68,7 @@ class Sample:
 class Examination:
     """The reasons why the tasks of a sample wait.
 
-    It is valid only within one turn of the event loop. All methods can raise DATA_DAMAGED.
+    It is valid only within one iteration of the event loop. All methods can raise DATA_DAMAGED.
     """
 
     def __init__(self, partition: Partition, mailbox: Mailbox, sample: Sample) -> None:

@@ -25,7 +25,7 @@ def unread_signals(
     """Scan whose result is the fields of a reply with the oldest unread signals of a task."""
 
     def log() -> StepLog:
-        """Read the log again, because its rows can be freed or evicted between two turns."""
+        """Read the log again, because its rows can be freed or evicted between two iterations."""
         found = store.get_durable(mailbox, task).log
         return StepLog(0) if found is None or found.is_trimmed else found
 

@@ -131,7 +131,7 @@ def _for_gone_agent(record: TaskRecord) -> Reason | None:
 class WaitExplainer:
     """Finds out why the tasks of one mailbox wait.
 
-    It caches the state of the groups, so it is valid only within one turn of the event loop.
+    It caches the state of the groups, so it is valid only within one iteration of the event loop.
     """
 
     def __init__(

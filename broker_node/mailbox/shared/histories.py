@@ -175,7 +175,7 @@ class Histories:
 
         timer = self._hooks.call_later(CONTEXT_EMBEDDING_S, reply) if query else None
         jobs.add(account)
-        # The work in the background takes turns like one more user, so a request waits for at most
+        # The work in the background is scheduled like one more user, so a request waits for at most
         # one such job.
         self._background.texts.submit(
             TextsJob(query, list(texts.values()), on_embedded), account if query else "\0"

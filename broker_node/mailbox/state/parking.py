@@ -7,8 +7,8 @@
     one of a silent worker             the worker shows a sign of life
 
 The first two also return when their group ends. A selection of priorities counts as one more tag.
-A request keeps its turn (base/line.py) while it is parked, so parking never changes the order of
-the requests. Nothing here serves a request: `Fetcher.wake` does.
+A request keeps its position (base/line.py) while it is parked, so parking never changes the order
+of the requests. Nothing here serves a request: `Fetcher.wake` does.
 
 A mailbox parks requests once four or more wait. The tags of new messages are read once for all.
 Requests with a filter stay in line under `key_limit` and `rate_limit`, and while their group is
@@ -118,7 +118,7 @@ class Parking:
             self.append(poll)
 
     def append(self, poll: LongPoll) -> None:
-        """Give the last turn to a new request."""
+        """Give the last position to a new request."""
         self.line.append(poll)
         self.by_worker.setdefault(poll.worker, {})[poll] = None
 
@@ -131,7 +131,7 @@ class Parking:
             del self.by_worker[worker]
 
     def move_to_back(self, poll: LongPoll) -> None:
-        """Give the last turn to a window that has received messages."""
+        """Give the last position to a window that has received messages."""
         self._leave_place(poll)
         self.line.move_to_back(poll)
 
@@ -270,7 +270,7 @@ def awaited_tags(poll: LongPoll, group: Group | None) -> tuple[bytes, ...]:
 def polls_in_order(
     mailbox: Mailbox, is_skipped: Callable[[LongPoll], bool], groups: Iterable[str] | None = None
 ) -> Iterator[LongPoll]:
-    """Yield the waiting requests that are not parked, in the order of their turns.
+    """Yield the waiting requests that are not parked, in the order of their positions.
 
     With `groups`, the requests of other groups may be left out.
     """

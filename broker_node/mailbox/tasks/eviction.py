@@ -235,7 +235,7 @@ class Eviction:
 
 
 def _run(steps: Iterator[int], mailbox: Mailbox, target_bytes: int) -> int:
-    """Take steps until the mailbox has the target size, or other requests need their turn.
+    """Take steps until the mailbox has the target size, or the slice is over.
 
     Returns the work in rows.
     """

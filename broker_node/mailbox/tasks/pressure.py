@@ -160,7 +160,7 @@ class EvictionPolicy:
         """Return a cautious estimate of what `evict_history` could free.
 
         Only half of the history counts, because recent results and tombstones stay. Without a
-        ledger, the count ends at `wanted_bytes`, or after the work of one turn.
+        ledger, the count ends at `wanted_bytes`, or after the work of one slice.
         """
         if mailbox.keeps_tasks or not self._has_tasks(mailbox):
             return 0
@@ -266,7 +266,7 @@ class EvictionPolicy:
         if mailbox.size_bytes > target and work < RECLAIM_PER_TICK:
             work += self._free(mailbox, goal._replace(size_bytes=mailbox.size_bytes - target))
         if work >= RECLAIM_PER_TICK:
-            mailbox.resize(0)  # This gives a crowded mailbox another turn after the commit.
+            mailbox.resize(0)  # This gives a crowded mailbox another slice after the commit.
         return work
 
     def _continue_round(self, backend: StorageBackend) -> Iterator[int]:

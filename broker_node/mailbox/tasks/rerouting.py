@@ -59,7 +59,7 @@ _CHECK_MS: Final = 1000 * START_WITHIN_S_DEFAULT  # The time between two checks 
 _POSTPONED_CHECK_MS: Final = 600_000
 # Each check writes the task. So a long backlog is checked less often: 100 tasks in a second.
 _CHECK_SPACING_MS: Final = 10
-_TASKS_PER_QUESTION: Final = 64  # So many tasks can all move in one turn of the event loop.
+_TASKS_PER_QUESTION: Final = 64  # So many tasks can all move in one iteration of the event loop.
 # Few questions run at once, because each can take a place among the searches of the registry.
 _QUESTIONS_MAX: Final = 4
 
@@ -149,7 +149,7 @@ class Rerouting:
     # --- Questions --------------------------------------------------------------------------------
 
     def _ask_soon(self) -> None:
-        """Ask the registry after this turn, in which more tasks can get the same question."""
+        """Ask the registry after this iteration, in which more tasks can get the same question."""
         self._mailboxes.timers.at(self._clock.monotonic_s(), self._ask)
 
     def _ask(self) -> None:

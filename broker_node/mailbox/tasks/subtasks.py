@@ -60,7 +60,8 @@ from mq9.errors import Mq9Error, StorageError, error
 from mq9.protocol.task_states import ENDED, TaskState
 from mq9.protocol.usage import Usage
 
-# A step of a cancellation is small, because each child can change all its ancestors in this turn.
+# A step of a cancellation is small, because each child can change all its ancestors in this
+# iteration.
 _STEP_NODES: Final = internal_bound("mailbox.subtasks.step_nodes", 16)
 # After this time, the reclaimer continues a cancellation whose process has ended.
 _STEP_RETRY_MS: Final = 1000

@@ -2,7 +2,7 @@
 
 One event can end the waits of many thousands of callers. Their replies must neither stop the
 broker, nor fill the buffer of a connection, nor exceed the limits for scans. So a request that
-cannot get its reply at once becomes *due*: it keeps its place, and gets its reply in a later turn.
+cannot get its reply at once becomes *due*: it keeps its place, and gets its reply in a later slice.
 
 A registered watch either has a timer or is in `_due`, never both.
 """
@@ -23,18 +23,18 @@ from mq9.errors import Mq9Error, error
 if TYPE_CHECKING:
     from broker_node.base.timers import Timer
 
-_BLOCKED_S: Final = 0.01  # The pause after a turn in which no connection could take replies.
+_BLOCKED_S: Final = 0.01  # The pause after a slice in which no connection could take replies.
 
 
 class TaskWatches:
-    """Keeps the waiting requests of one partition, and replies to them in turns."""
+    """Keeps the waiting requests of one partition, and replies to them in slices."""
 
     def __init__(self, mailboxes: Mailboxes, store: TaskStore) -> None:
         self._store = store
         self._mailboxes = mailboxes
         self._by_owner: dict[ConnectionId, dict[TaskWatch, None]] = {}
         self._by_reply: dict[tuple[ConnectionId, bytes], TaskWatch] = {}
-        # The due requests of each connection. The connection whose turn is next comes first.
+        # The due requests of each connection. The next connection comes first.
         self._due: OrderedDict[ConnectionId, OrderedDict[TaskWatch, None]] = OrderedDict()
         self._timer: Timer | None = None
 
@@ -104,7 +104,7 @@ class TaskWatches:
         for owner in list(self._by_owner):
             self.end_waits(owner)
 
-    # --- Replies in turns -------------------------------------------------------------------------
+    # --- Replies in slices ------------------------------------------------------------------------
 
     def _on_timeout(self, watch: TaskWatch) -> int:
         self._wake([watch])
@@ -140,8 +140,8 @@ class TaskWatches:
     def _reply_to_due(self) -> int:
         """Reply to some due requests, one of each connection at a time.
 
-        A connection whose socket is full gets one reply in a turn, because its other traffic can
-        keep the socket full. Returns the work of a whole turn, so that other clients are next.
+        A connection whose socket is full gets one reply in a slice, because its other traffic can
+        keep the socket full. Returns the work of a whole slice, so that other clients are next.
         """
         blocked: set[ConnectionId] = set()
         may_continue = False

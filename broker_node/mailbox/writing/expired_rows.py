@@ -30,7 +30,7 @@ class ExpiredRows:
 
     def __init__(self, backend: StorageBackend) -> None:
         self._backend = backend
-        self._due: list[int] = []  # slots that may have due rows; they take turns
+        self._due: list[int] = []  # slots that may have due rows; they alternate
         # By slot: the changes for all rows before this key are staged.
         self._positions: dict[int, bytes] = {}
         self._finished: set[int] = set()  # slots that have lost their time in this pass

@@ -46,7 +46,7 @@ class RestoredTransfers:
             self._mailboxes.timers.at(due_s, self._store_all)
 
     def _store_all(self) -> None:
-        """Stage all rows in one turn of the loop, so that no new message overtakes them."""
+        """Stage all rows in one iteration of the loop, so that no new message overtakes them."""
         backend = self._backend
         start, stop = slot_range(None)
         while rows := backend.store.scan(Table.TRANSFER, start, stop, COPY_ROWS, COPY_BYTES):

@@ -147,7 +147,7 @@ def ask_model(request: Request, questions: Sequence[Question]) -> dict[Question,
     ask = partial(request.broker.model_queue.verdicts, name_of_user(request.author), questions)
 
     def keep_verdicts(resume: Done, failure: Mq9Error | None) -> None:
-        # The request's turn in the queue is now, but it may pause before it asks again.
+        # The request is first in the queue now, but it may pause before it asks again.
         if failure is None:
             ticket.verdicts = (ticket.verdicts or {}) | ask()
         resume(failure)

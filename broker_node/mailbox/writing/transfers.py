@@ -703,7 +703,7 @@ class Transfers:
         return TransferQueue(pair, stream, last=last, committed=last, waiting=waiting)
 
     def _resume(self, sources: range) -> None:
-        """Send the messages that were left when the partition was opened, one slot per turn."""
+        """Send the messages that were left when the partition opened, one slot per iteration."""
         if len(sources) > 1:
             self._mailboxes.timers.at(
                 self._mailboxes.clock.monotonic_s(), self._resume, sources[1:]
@@ -721,7 +721,7 @@ class Transfers:
             queue.end(number)
 
     def _activate(self, queue: TransferQueue) -> None:
-        """Send the queue's messages in the next turn of the loop, when the whole commit is done."""
+        """Send the queue's messages in the next iteration, when the whole commit is done."""
         if not queue.is_active:
             queue.is_active = True
             self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s(), self._send, queue)

@@ -4,7 +4,7 @@ A *walk* visits all mailboxes, and takes an eighth of each, oldest first. So a m
 history in proportion to its size, and a quiet one does not pay for a busy one.
 
 A *round* takes steps of the walk until it has deleted what the disks asked for at its beginning.
-The next round continues the walk at the same place. The steps take turns with the scans of
+The next round continues the walk at the same place. The steps alternate with the scans of
 clients, and wait for a commit after RECLAIM_PER_TICK rows.
 """
 

@@ -22,7 +22,7 @@ from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import DISK_UNREAD_FRACTION
 from mq9.errors import StorageError
 
-# The ids under which the jobs take turns. Connections and partitions have higher ones.
+# The ids under which the jobs are scheduled. Connections and partitions have higher ones.
 COUNTING_OWNER: Final = -(1 << 32)
 DELETING_OWNER: Final = COUNTING_OWNER - 1
 CENSUS_OWNER: Final = COUNTING_OWNER - 2

@@ -185,7 +185,7 @@ class AmqpConnection(BaseSession[Input]):
     def _process(self, frames: Iterator[Input], end_s: float) -> tuple[int, int, bool]:
         """Process frames.
 
-        Return the number of messages, their size, and whether the turn is over.
+        Return the number of messages, their size, and whether the slice is over.
         """
         if self.holds > 0:
             return 0, 0, False
@@ -279,7 +279,7 @@ class AmqpConnection(BaseSession[Input]):
         if self._deferred is not None:
             if not self._in_progress:
                 self.release()
-            elif was_idle:  # The method was released, but has not had its turn yet.
+            elif was_idle:  # The method was released, but has not run yet.
                 self.holds += 1
         if self.graceful_close is not None:  # For it, all work in progress is one request.
             if self._in_progress:

@@ -242,7 +242,7 @@ class Deliveries:
         if overtaken:
             consumers = overtaken[:1]
         for consumer in consumers:
-            # A fetch that returns at once sets `_will_ask`. Other clients then have the next turn.
+            # A fetch that returns at once sets `_will_ask`. Other clients then run first.
             if consumer.is_active and not consumer.is_asking and not self._will_ask:
                 self._ask(consumer)
             elif consumer.is_asking and consumer.source.opened.has_limits:

@@ -68,7 +68,7 @@ class _Burst:
 
 
 class Publisher:
-    """The publications of one channel. `flush` must follow `add` in the same turn."""
+    """The publications of one channel. `flush` must follow `add` in the same iteration."""
 
     def __init__(self, channel: Channel) -> None:
         self.confirms = False

@@ -96,7 +96,7 @@ class _Held(NamedTuple):
 class Unacked:
     """The unacknowledged deliveries of one channel.
 
-    `flush` must follow `settle` in the same turn. Methods that serve a client raise AmqpError.
+    `flush` must follow `settle` in the same iteration. Methods that serve a client raise AmqpError.
     """
 
     def __init__(self, channel: Channel) -> None:

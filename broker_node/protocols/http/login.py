@@ -85,7 +85,7 @@ async def _authenticate(server: ServerHost, request: web.Request) -> Identity:
         broker.audit.add_refusal(Actor("", "", address), "CONNECT")
     if not authorization:
         raise unauthorized("send the header Authorization: Bearer TOKEN")
-    # The refusal waits for its turn, which slows down guessing.
+    # The refusal is rate-limited, which slows down guessing.
     guess = network_of(address), hash(authorization)
     while not clients.auth_errors.try_acquire(*guess, broker.clock.monotonic_s()):  # noqa: ASYNC110  # NATS clients poll it too
         await asyncio.sleep(clients.timing.tick_s)

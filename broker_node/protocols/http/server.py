@@ -101,7 +101,7 @@ class HttpServer:
         wrong = routing_error(request)
         if connection.arrival.refusal:
             return self._error(error("FORBIDDEN", reason=connection.arrival.refusal))
-        # Other clients get a turn between two requests that have arrived together.
+        # Other clients can run between two requests that have arrived together.
         await asyncio.sleep(0)
         try:
             if pages.is_of_page(request):

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 PUBLIC: Final = "mq9.public"  # the key in the metadata of a stream; its value is "true"
 _ACCOUNT: Final = "$G"  # the name that nats-server gives to its default account
 _SUMS: Final = ("streams", "consumers", "messages", "bytes", "memory", "storage")
-# What a stream or a consumer counts of SCAN_ROWS, so that a turn takes about a millisecond.
+# What a stream or a consumer counts of SCAN_ROWS, so that a slice takes about a millisecond.
 _ROWS: Final = 25
 _STREAM_CONFIG: Final = (
     "name",
@@ -102,7 +102,7 @@ def own_streams(server: Server, query: Query) -> Page:
 
 
 def _rows(streams: list[Stream], query: Query, cluster: Page) -> Iterator[Page | None]:
-    """Yield a row for each stream, and None where the broker's clients must have their turn."""
+    """Yield a row for each stream, and None where the broker's clients must run."""
     rows = 0
     for stream in streams:
         row = _row(stream, query, cluster)
@@ -113,7 +113,8 @@ def _rows(streams: list[Stream], query: Query, cluster: Page) -> Iterator[Page |
             found = row["detail"]["consumer_detail"] = []
             for name in sorted(stream.consumers.by_name):
                 consumer = stream.consumers.by_name.get(name)
-                if consumer is not None and not stream.is_closed:  # both can end between two turns
+                # Both can end between two slices.
+                if consumer is not None and not stream.is_closed:
                     found.append(
                         _shown(consumer.info(), query, _CONSUMER_CONFIG) | {"cluster": cluster}
                     )

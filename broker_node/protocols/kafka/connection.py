@@ -271,7 +271,7 @@ async def process(server: KafkaServer, client: KafkaClient, body: Any) -> tuple[
 
 
 async def _encode_metadata(request: Request, reply: MetadataResponse) -> bytes:
-    """Encode a list of topics in turns with other clients, because it has no limit."""
+    """The topic list is unbounded, so yield to the event loop while encoding it."""
     encoded: list[Any] = []
     for topic in reply.topics:
         encoded.append(Encoded(encode(topic, request.version, is_flexible=request.is_flexible)))

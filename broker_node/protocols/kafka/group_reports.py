@@ -56,7 +56,7 @@ class GroupReports:
             must_hide_topics = bool(names) and not client.has_own_groups
             may_know = await self._topics.known_to(client) if must_hide_topics else None
             for name in names:
-                await asyncio.sleep(0)  # other clients have their turn
+                await asyncio.sleep(0)  # yield to other clients
                 group, offsets = self._requests.find(client, name)
                 if states and group.state.lower() not in states:
                     continue
@@ -77,7 +77,7 @@ class GroupReports:
             if partition is None:
                 raise error("UNAVAILABLE", reason="some groups have no coordinator now")
             for name in stored_names(partition, slot, client.user):
-                await asyncio.sleep(0)  # other clients have their turn
+                await asyncio.sleep(0)  # yield to other clients
                 # A restore can leave copies of a group's offsets in other slots.
                 if name and brokers.slot_of_group(name) == slot:
                     names.add(name)
@@ -89,7 +89,7 @@ class GroupReports:
         """The state and the members of some groups."""
         groups = []
         for name in dict.fromkeys(request.groups):
-            await asyncio.sleep(0)  # other clients have their turn
+            await asyncio.sleep(0)  # yield to other clients
             try:
                 groups.append(_described(name, *self._requests.find(client, name)))
             except Mq9Error as failure:

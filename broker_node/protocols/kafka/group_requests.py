@@ -167,7 +167,7 @@ class GroupRequests:
 
     def leave(self, client: KafkaClient, request: LeaveGroupRequest) -> LeaveGroupResponse:
         """Remove one member or, in later versions, a list of them."""
-        if len(request.members or ()) > KAFKA_MEMBERS_MAX:  # No other client has a turn meanwhile.
+        if len(request.members or ()) > KAFKA_MEMBERS_MAX:  # No other client runs meanwhile.
             return LeaveGroupResponse(ErrorCode.INVALID_REQUEST)
         try:
             if request.members is None:

@@ -73,7 +73,7 @@ class NewTopics:
         counts = Counter(topic.name for topic in request.topics)
         results = []
         for name, topic in {topic.name: topic for topic in request.topics}.items():
-            await asyncio.sleep(0)  # other clients have their turn
+            await asyncio.sleep(0)  # yield to other clients
             try:
                 if counts[name] > 1:
                     raise Refusal(ErrorCode.INVALID_REQUEST, "the request has this topic twice")

@@ -7,7 +7,7 @@ result for its whole batch, so `_Append` checks all records before it stores the
     _check_all   applies the grants (prechecks.py) and the content policy (screening.py)
     _step        stages up to KAFKA_STEP_RECORDS messages; the next step awaits their commit
 
-Other clients have their turn between the steps, so a batch is not atomic. If it fails halfway, an
+Other clients run between the steps, so a batch is not atomic. If it fails halfway, an
 idempotent producer repeats it, and the ids from sequences.py keep records from being stored twice.
 """
 
@@ -106,7 +106,7 @@ class Producers:
         self.batch_bytes_max = KAFKA_BATCH_BYTES_MAX + broker.settings.max_payload
         self.held_bytes = Shares(KAFKA_BATCHES_BYTES_MAX + 4 * broker.settings.max_payload)
         self.gaps = SequenceGaps(broker.clock)
-        self.slice_lock = asyncio.Lock()  # one batch works in each turn of the event loop
+        self.slice_lock = asyncio.Lock()  # one batch works in each iteration of the event loop
         # One batch expands at a time, because `held_bytes` counts its memory only afterwards.
         self._expanding = asyncio.Lock()
 
@@ -309,9 +309,9 @@ class _Append:
         return Sequence(partition, mailbox, owner, batch, self._producers.gaps)
 
     async def _wait_for_slice(self) -> None:
-        """Wait until other clients and batches have had a turn, and the broker has capacity."""
+        """Wait until other clients and batches have run, and the broker has capacity."""
         async with self._producers.slice_lock:
-            await asyncio.sleep(0)  # other clients have their turn
+            await asyncio.sleep(0)  # yield to other clients
             while self._broker.is_overloaded():  # noqa: ASYNC110  # the broker has no event for this
                 await asyncio.sleep(_PAUSE_S)
 

@@ -67,7 +67,7 @@ class SequenceGaps:
 
 
 class Sequence:
-    """The position of a producer in a mailbox. It is valid for one turn of the event loop."""
+    """The position of a producer in a mailbox. It is valid for one iteration of the event loop."""
 
     def __init__(
         self, partition: Partition, mailbox: Mailbox, owner: bytes, batch: Batch, gaps: SequenceGaps

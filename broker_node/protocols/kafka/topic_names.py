@@ -53,7 +53,7 @@ class TopicNames:
         ambiguous = {each for each in map(public_address, topics) if _may_be_full(names, each)}
         try:
             for topic in ambiguous:
-                await asyncio.sleep(0)  # other clients have their turn
+                await asyncio.sleep(0)  # yield to other clients
                 self._is_full[topic] = not await self._exists(names.full(topic))
         except Mq9Error as failure:
             has_earlier_meanings = ambiguous <= self._is_full.keys()

@@ -148,7 +148,7 @@ class TopicRequests:
         names = dict.fromkeys([AUDIT] if self._topics.has_audit(client) else [])
         for count, address in enumerate(addresses + unlisted):
             if count % _NAMES_PER_SLICE == 0:
-                await asyncio.sleep(0)  # other clients have their turn
+                await asyncio.sleep(0)  # yield to other clients
             if has_grants or address in public or not may_be_secret(address):
                 names.update(dict.fromkeys(_names_of(client, address)))
         return list(names)
@@ -187,7 +187,7 @@ class TopicRequests:
         self, client: KafkaClient, name: str, silent: set[int], request: MetadataRequest
     ) -> TopicMetadata:
         """Return the leaders of a topic. A topic from `_list` is known to exist."""
-        await asyncio.sleep(0)  # other clients have their turn
+        await asyncio.sleep(0)  # yield to other clients
         is_listed = request.topics is None
         if name == AUDIT:
             leaders = [self._brokers.leader(slot) for slot in range(self._topics.audit_partitions)]
@@ -230,7 +230,7 @@ class TopicRequests:
         )
 
     async def _configs_of(self, client: KafkaClient, resource: ConfigResource) -> ResourceConfigs:
-        await asyncio.sleep(0)  # other clients have their turn
+        await asyncio.sleep(0)  # yield to other clients
         kind, name, keys = resource
         if kind == BROKER_RESOURCE:
             values = broker_configs(self._broker.settings)
@@ -273,7 +273,7 @@ class TopicRequests:
     async def _find_offset(
         self, client: KafkaClient, name: str, wanted: ListedPartition
     ) -> PartitionOffset:
-        await asyncio.sleep(0)  # other clients have their turn
+        await asyncio.sleep(0)  # yield to other clients
         try:
             topic = self._topics.open(client, name, wanted.partition)
             if wanted.time_ms == _END:
@@ -343,7 +343,7 @@ class TopicRequests:
         reads: list[_Read],
     ) -> FetchedPartition:
         """Read from one partition, and add it to `reads`."""
-        await asyncio.sleep(0)  # other clients have their turn
+        await asyncio.sleep(0)  # yield to other clients
         number, offset, _ = wanted
         try:
             topic = self._topics.open(client, name, number)

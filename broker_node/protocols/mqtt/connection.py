@@ -5,7 +5,7 @@
 3. The conversation (conversation.py) opens the session, and sends CONNACK.
 4. The connection answers pings, and passes all other packets to the conversation.
 
-`BaseSession` has what is the same for NATS clients: turns, limits, the delay after wrong
+`BaseSession` has what is the same for NATS clients: time slices, limits, the delay after wrong
 credentials, and revocation.
 """
 
@@ -143,7 +143,7 @@ class MqttConnection(BaseSession[_Input]):
         return _in_bursts(self._parser)
 
     def _run(self, frames: Iterator[_Input]) -> None:
-        """Process input for one turn, or until something holds it."""
+        """Process input for one slice, or until something holds it."""
         now_s = self._manager.clock.monotonic_s
         self._last_active_s = start_s = now_s()
         count = 0
@@ -201,7 +201,7 @@ class MqttConnection(BaseSession[_Input]):
         return 0
 
     def _take_until(self, burst: deque[Publish], end_s: float) -> Iterator[Publish]:
-        """Take publications until the turn is over: each can have thousands of subscribers."""
+        """Take publications until the slice is over: each can have thousands of subscribers."""
         now_s = self._manager.clock.monotonic_s
         while burst:
             packet = burst.popleft()
@@ -552,7 +552,7 @@ def _in_bursts(parser: Parser) -> Iterator[_Input]:
         if packet is not None and not (burst or acks):
             yield packet
             packet = parser.next_packet()
-        while burst:  # A turn can end before it has taken all publications.
+        while burst:  # A slice can end before it has taken all publications.
             yield burst
         if acks:
             yield acks

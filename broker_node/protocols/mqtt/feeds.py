@@ -5,7 +5,7 @@ They come from the queue of its session, and from the mailboxes of its filters. 
 others are busy, and know their *level*: the most urgent tier that had messages. While the client
 has capacity, they are asked in rounds:
 
-    one feed with the most urgent level   for this tier and those above it; such feeds take turns
+    one feed with the most urgent level   for this tier and those above it; such feeds alternate
     each other feed                       for the tiers above its level, which may have new messages
     a new feed, or the only one           for all tiers
 
@@ -97,7 +97,7 @@ class MailboxFeeds:
         self._session = session
         self._outbox = outbox
         self._subscriptions = subscriptions
-        self._feeds: dict[str, Feed] = {}  # by pattern; the one whose turn is next comes first
+        self._feeds: dict[str, Feed] = {}  # by pattern; in round-robin order
         # Restored patterns with an owner token. All messages wait a short time for their SUBSCRIBE.
         self._awaited: tuple[str, ...] = ()
         self._last_number = 0
@@ -277,7 +277,7 @@ class MailboxFeeds:
             # A mailbox of this broker has replied at once, and the next step sends its messages.
             return
         first = min(busy, key=lambda pattern: busy[pattern].level)
-        self._feeds[first] = self._feeds.pop(first)  # Its next turn comes after the others.
+        self._feeds[first] = self._feeds.pop(first)  # It is served again after the others.
         for pattern, feed in busy.items():
             if feed.state is FeedState.NEW or len(busy) == 1:
                 feed.ask(TIERS, capacity)

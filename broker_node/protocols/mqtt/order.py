@@ -72,7 +72,7 @@ class LiveMessageOrder:
         self, broker: Broker, session: Session, outbox: Outbox, all_waiting: Shares, account: str
     ) -> None:
         self.held = 0  # live messages in the line
-        self.is_busy = False  # some of them wait only for their turn, so the queue must wait too
+        self.is_busy = False  # some of them wait only for a slice, so the queue must wait too
         self._broker = broker
         self._outbox = outbox
         self._all_waiting = all_waiting
@@ -114,7 +114,7 @@ class LiveMessageOrder:
         return self._add(hash((packet.topic, packet.payload)), _PLACE_BYTES + size_bytes, None)
 
     def send(self, packet: Publish) -> None:
-        """Send a live message when its turn has come."""
+        """Send a live message when it is next."""
         if self._line or self._has_backlog:
             self.held += 1
             self._add(packet.topic, _PLACE_BYTES + size_of(packet), packet)

@@ -1,7 +1,7 @@
-"""Divides the work for many filters or sessions into turns, and spaces repeated attempts.
+"""Divides the work for many filters or sessions into slices, and spaces repeated attempts.
 
 A client can have thousands of filters. Processing them at once would block the event loop, so
-callers take one portion in each step, and other accounts have their turns in between.
+callers take one portion in each step, and other accounts run in between.
 """
 
 from __future__ import annotations

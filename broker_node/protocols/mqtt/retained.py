@@ -2,7 +2,7 @@
 
 A stream stores them (broker_node/protocols/jetstream/api/retained.py). Each portion of new filters
 becomes a `_Search`, which reads this stream page after page, as fast as the client takes the
-messages. Several searches take turns, with one page each.
+messages. Several searches alternate, with one page each.
 
 A page can arrive after a newer live message of one of its subjects. Then the older message is left
 out: otherwise the client would keep a state that is outdated.
@@ -73,7 +73,7 @@ class RetainedReader:
         self._deliver = deliver
         self._new: dict[str, Filter] = {}  # by pattern
         self._due: dict[str, _Search] = {}  # by pattern
-        self._searches: list[_Search] = []  # the one whose turn it is comes first
+        self._searches: list[_Search] = []  # in round-robin order
         # delivers a page in small steps, filter after filter
         self._found: Iterator[None] | None = None
         self._is_busy = False  # a request, a step or a pause will end with `_continue`
@@ -148,7 +148,7 @@ class RetainedReader:
             self._deliver_found(self._found)
 
     def _deliver_found(self, found: Iterator[None]) -> None:
-        """Deliver messages of the page until the turn is over, or the client has no capacity."""
+        """Deliver messages of the page until the slice is over, or the client has no capacity."""
         if len(self._newer or ()) >= _NEWER_MAX:
             self._pause()
             return

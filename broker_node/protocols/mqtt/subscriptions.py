@@ -338,7 +338,8 @@ class Subscriptions:
     def mark_own(self, message: Message) -> Message:
         """Return the client's own message with a header object that `receive` can recognise.
 
-        `receive` can get the message in a later turn, and knows it by the identity of its header.
+        `receive` can get the message in a later iteration, and knows it by the identity of its
+        header.
         """
         if self.own is None or not self._matching(message.subject):
             return message

@@ -613,7 +613,7 @@ class Consumer:
     async def _fetch_first(self) -> bool:
         """Begin to read on a new link. Returns whether there are probably no more messages.
 
-        All consumers of a client get here at the same time. So they take turns, and their first
+        All consumers of a client get here at the same time. So they need permits, and their first
         FETCH does not wait for messages. Most of them need none, and only open their windows again.
         """
         async with self._reading.first_fetches.take():

@@ -55,7 +55,7 @@ class PatternConsumer(Consumer):
     """A consumer that runs one member for each matching mailbox.
 
     A member ends by itself when its mailbox or its grant is gone. In an `async for` loop, the
-    mailboxes take turns.
+    mailboxes are served round-robin.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class PatternConsumer(Consumer):
     ) -> None:
         super().__init__(client, read, pattern, options, new_function())
         self._new_function = new_function
-        self._members: dict[str, Consumer] = {}  # by address, in the order of their next turns
+        self._members: dict[str, Consumer] = {}  # by address, in round-robin order
         # One task finds mailboxes, and one waits for each member. The consumer ends with the last.
         self._tasks: set[asyncio.Task[None]] = set()
         self._current: Consumer  # the member whose message the loop has

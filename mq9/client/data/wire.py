@@ -78,7 +78,7 @@ _PLAIN_RECEIPT_FIELDS: Final = frozenset({"error", "msg_id"})
 
 
 class AttemptOptions(TypedDict, total=False):
-    """How a group gets one message. Messages with different `fair_key` take turns.
+    """How a group gets one message. Messages with different `fair_key` are served round-robin.
 
     Of `attempt_timeout_s` and `max_deliver`, the smaller value of the message and its mailbox
     applies. `retry_delay_s` has the pauses before the second attempt, the third ... and replaces

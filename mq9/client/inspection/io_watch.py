@@ -4,8 +4,8 @@ The time of a call cannot show this. The function itself may have waited, and th
 branches, whose order is the same in each run. And on a busy event loop, I/O often ends while the
 function still reacts to an outcome, so the call that follows looks prompt.
 
-So this looks at the branches in each turn of the event loop, until the function has settled. A wait
-for I/O lasts at least one turn.
+So this looks at the branches in each iteration of the event loop, until the function has settled. A
+wait for I/O lasts at least one iteration.
 
 No stack leads to a branch that has made no call yet, if `as_completed` or nobody waits for it. Such
 a branch shows when its I/O ends, because the event loop then queues it. That alone does not end
@@ -20,8 +20,8 @@ from typing import Any, Final, Protocol
 from mq9.client.inspection.stacks import awaiters_of, survey_outside_calls
 from mq9.client.replay.machine import Replay
 
-# Turns in which all branches are visited, which covers branches nested as deeply. A function that
-# starts one branch in each turn would otherwise need quadratic time.
+# Iterations in which all branches are visited, which covers branches nested as deeply. A function
+# that starts one branch in each iteration would otherwise need quadratic time.
 _FULL_LOOKS_MAX: Final = 8
 
 

@@ -6,9 +6,9 @@ dispatcher asks it at the right moments, and wakes the calls.
 Outcomes are delivered one at a time, in journal order, because their order can decide what the
 function does next. Between two outcomes, the function must *settle*: it must have reacted to the
 first one, also through `gather` and other intermediate tasks. So after each piece of *news*, such
-as a call, an outcome or a cancellation, the dispatcher lets the event loop turn until no callback
-of this run is ready, for at most TURNS turns. A *sequential* function has no branches, so its
-outcomes are delivered without counting turns.
+as a call, an outcome or a cancellation, the dispatcher lets the event loop run until no callback
+of this run is ready, for at most SETTLE_ITERATIONS iterations. A *sequential* function has no
+branches, so its outcomes are delivered without counting iterations.
 
 If the journal expects a call that does not come, the replay *stalls*; see `_on_silence`.
 docs/design/replay.md#order has the rules.
@@ -31,9 +31,9 @@ from mq9.client.replay.matching import Call, Mismatch
 from mq9.client.runs.task_link import running_task
 from mq9.client.runs.waits import SETTLE_S, Waits
 
-# In this many turns of the event loop, an outcome passes twenty levels of `gather`.
+# In this many iterations of the event loop, an outcome passes twenty levels of `gather`.
 SETTLE_ITERATIONS: Final = 64
-# Sequential code counts no turns. There, a call within this time has not waited for I/O.
+# Sequential code counts no iterations. There, a call within this time has not waited for I/O.
 PROMPT_S: Final = 0.002
 BUSY_S_MAX: Final = 60.0  # A stall waits this long for branches that work.
 
@@ -72,7 +72,7 @@ class Dispatcher:
         self._awaited: set[Call] = set()
         self._receiver: Call | None = None  # This call has not yet taken its delivered outcome.
         self._position_before = 0  # The position of the replay before that outcome.
-        self._iterations_left = 0  # The turns that remain until the function counts as settled.
+        self._iterations_left = 0  # until the function counts as settled
         # The number of open `holding` blocks.
         self._holds = 0
         self._last_news_s = started_s
@@ -93,7 +93,7 @@ class Dispatcher:
     def drop_callbacks(self) -> None:
         """Forget the task and the callback of a run that is closed; see `Run.close`."""
         self._on_warnings = lambda: None  # A late call of the program can still cause a warning.
-        self._task = object()  # No callback has this mark, so the counting of turns ends.
+        self._task = object()  # No callback has this mark, so the counting of iterations ends.
 
     # --- For the calls ----------------------------------------------------------------------------
 
@@ -128,7 +128,7 @@ class Dispatcher:
         return call in self._released
 
     async def receive(self, call: Call) -> None:
-        """Return when it is the turn of this outcome."""
+        """Return when this outcome is next in the order of delivery."""
         await self._check()
         while call in self._replay.open:
             await self._wait(call)
@@ -261,7 +261,7 @@ class Dispatcher:
             self._settle()
 
     def _settle(self) -> None:
-        """Start counting turns, or start again. `_advance` follows the last turn."""
+        """Start counting iterations, or start again. `_advance` follows the last iteration."""
         if not self._iterations_left:
             self._note_due_tasks()
             self._loop.call_soon(self._on_iteration)
@@ -278,9 +278,8 @@ class Dispatcher:
         if may_have_callbacks(self._loop, running_task, self._task):
             self._iterations_left -= 1
         else:
-            self._iterations_left = (
-                0  # Nothing of this run is ready, so more turns would change nothing.
-            )
+            # Nothing of this run is ready, so more iterations would change nothing.
+            self._iterations_left = 0
         if self._iterations_left:
             self._loop.call_soon(self._on_iteration)
             return

@@ -6,7 +6,7 @@ A *run* is one execution of the task's function, from its first line. Each durab
     1. `Run.describe` builds the `Call`: its name, a digest of its input, and its cause.
     2. `Run.begin` gives it to the `Dispatcher`, which has the replay match it with a record.
     3. `OpenCall` waits until the call may work or has a recorded outcome. It stores a new
-       outcome through the `RowWriter`, and returns when it is the turn of this outcome.
+       outcome through the `RowWriter`, and returns when this outcome is next.
 
 A *branch* is an asyncio task or a thread that makes calls. Its `Branch` is in a context variable,
 so a new asyncio task inherits the last outcome of the code that started it. That outcome is the
@@ -732,7 +732,7 @@ async def _has_slept(seconds: float) -> bool:
 class OpenCall:
     """One call, from the side of the function.
 
-    The block reads or produces the outcome, and its end waits for the turn of this outcome:
+    The block reads or produces the outcome, and its end waits until this outcome is next:
 
         async with run.begin(call) as opened:
             if opened.is_new:
@@ -786,7 +786,7 @@ class OpenCall:
             self._drop(failure)
 
     async def _receive(self, failure: Exception | None) -> None:
-        """Wait for the turn of the outcome, and make it the cause of the branch's next call."""
+        """Wait until the outcome is next, and make it the cause of the branch's next call."""
         try:
             await self._run.dispatcher.receive(self.call)
         except asyncio.CancelledError as cancellation:

@@ -70,7 +70,7 @@ def _typed_converter(kind: Any, members: list[Any]) -> Convert:
             raise error(
                 "INVALID_REQUEST", reason=f"no payload can become a {kind}: {failure}"
             ) from None
-    # msgspec cannot combine these types, so each member is tried in turn.
+    # msgspec cannot combine these types, so the members are tried in order.
     return partial(_first_that_fits, members, [converter(member) for member in members])
 
 
@@ -139,7 +139,7 @@ def json_converter(kind: Any) -> Callable[[bytes], Any]:
         members = list(union_members(kind))
         if len(members) == 1:
             raise
-    # msgspec cannot combine these types, so each member is tried in turn.
+    # msgspec cannot combine these types, so the members are tried in order.
     return partial(_first_json_that_fits, [json_converter(member) for member in members])
 
 

@@ -85,12 +85,12 @@ class Shares:
 
 
 class RoundRobinQueue(Generic[Item]):
-    """Items that wait for their turn. Users alternate, and the items of a user keep their order."""
+    """A queue that serves users round-robin. The items of one user keep their order."""
 
     __slots__ = ("_count", "_items")
 
     def __init__(self) -> None:
-        self._items: dict[str, deque[Item]] = {}  # by user; the next turn is first
+        self._items: dict[str, deque[Item]] = {}  # by user; in round-robin order
         self._count = 0
 
     def __len__(self) -> int:

@@ -49,12 +49,12 @@ SUBSCRIPTION_BYTES: Final = 1024
 SUBSCRIPTION_TOKENS_MAX: Final = 32_000
 # the broker stops reading from a client that has this many bytes of unsent replies
 READ_PAUSE_PENDING_BYTES: Final = 1024 * 1024
-# the input of a connection is processed this long, then the others have their turn; a switch takes
+# the input of a connection is processed this long, then it yields to the others; a switch takes
 # 0.05 ms, and a commit
 SLICE_S: Final = 0.004
 # the same for all connections of a user together, while other users are connected
 ACCOUNT_SLICE_S: Final = 0.004
-# of messages whose many subscribers get them in turns; more get no pause
+# of messages whose many subscribers get them in slices; more get no pause
 FANOUT_WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
 #: same as nats-server; with more unsent bytes, a client is a slow consumer
 PENDING_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -269,7 +269,7 @@ POSTPONED_WINDOWS_ROUND_S: Final = 0.02
 POSTPONED_WINDOW_BYTES_MAX: Final = 2048
 #: requests that wait for tasks, about 2 kB each: three for each of 60,000 callers of one user
 TASK_WAITERS_MAX: Final = 200_000
-# replies to such requests before the other clients have their turn: 3 to 5 ms
+# replies to such requests before the other clients run: 3 to 5 ms
 TASK_REPLIES_PER_SLICE: Final = internal_bound("task_replies_per_slice", 200)
 # the same for idle MQTT clients, each with a queue and a mailbox; others ask once a second
 FEEDS_MAX: Final = 1_000_000
@@ -284,7 +284,7 @@ MQTT_WINDOW: Final = 16
 MQTT_QUEUE_WINDOW: Final = 1024
 # a message with QoS 0 waits this long for an earlier one that does not reach the queue
 MQTT_ORDER_WAIT_S: Final = 2.0
-# rows that all scans together read at most, before the other clients have their turn
+# rows that all scans together read at most, before they yield to other clients
 SCAN_ROWS: Final = internal_bound("scan_rows", 1000, least=2)
 # and how long they may take; timers and other background work get the same time
 SCANS_S: Final = 0.001
@@ -402,7 +402,7 @@ RETRY_DELAYS_MAX: Final = 32
 MAX_DELIVER_MAX: Final = 1_000_000
 #: a fair key names a customer or a conversation, and is part of a key on disk
 FAIR_KEY_BYTES_MAX: Final = 128
-#: fair keys of one priority that take turns in a group: 3 MB; further keys wait for a free place
+#: fair keys of one priority in a group's rotation: 3 MB; further keys wait for a free place
 FAIR_KEYS_MAX: Final = 10_000
 # ranges that a group has acknowledged between waiting messages; then it reads the oldest first
 FAIR_GAPS_MAX: Final = 100_000
@@ -639,7 +639,7 @@ STREAM_STEP_BYTES: Final = internal_bound("stream_step_bytes", 4 * 1024 * 1024, 
 STREAM_INFO_ENTRIES_MAX: Final = 100_000
 # messages that one publication or one step removes: about 8 ms
 STREAM_REMOVED_ROWS: Final = internal_bound("stream_removed_rows", 500, least=2)
-# a condition with wildcards that needs more steps takes turns: 5,000 subjects, 10 ms
+# a condition with wildcards that needs more steps yields: 5,000 subjects, 10 ms
 STREAM_CONDITION_STEPS_MAX: Final = 20
 # subjects in one STREAM.INFO; the client asks again for the rest
 STREAM_INFO_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -679,7 +679,7 @@ STREAM_SCHEDULES_MAX: Final = 200_000
 STREAM_SNAPSHOT_IDLE_S: Final = 10
 # of a snapshot that its client has not confirmed
 STREAM_SNAPSHOT_WINDOW_BYTES_MAX: Final = 2 * 1024 * 1024
-# purges of one stream that wait for their turn
+# purges of one stream that wait in its queue
 STREAM_PURGES_MAX: Final = 1000
 #: subjects of one DIRECT.GET with `multi_last`; same as nats-server
 DIRECT_SUBJECTS_MAX: Final = 1024
@@ -700,7 +700,7 @@ CONSUMER_UNACKED_MAX: Final = 65_536
 CONSUMER_WAITING_MAX: Final = 4096
 # unacknowledged messages, requests, tokens of filters and blocks of backlogs: 500 MB
 CONSUMER_ITEMS_MAX: Final = 2_000_000
-#: of one consumer: they enter the tree of filters in one turn
+#: of one consumer: they enter the tree of filters in one iteration
 CONSUMER_FILTERS_MAX: Final = 256
 # the configuration of a consumer as JSON; it stays in memory
 CONSUMER_CONFIG_BYTES_MAX: Final = 16 * 1024
@@ -927,7 +927,7 @@ INTAKE_BYTES_MAX: Final = 4 * 1024 * 1024
 INTAKE_HEAVY_BYTES: Final = 256 * 1024
 # what a message counts there besides its size, because it needs processor time
 INTAKE_MESSAGE_BYTES: Final = 1024
-# for the input of busy connections, until commits and other brokers have their turn
+# for the input of busy connections, until it yields to commits and other brokers
 INTAKE_ITERATION_S: Final = 0.004
 # if an fsync takes longer, commits move to the writer thread
 INLINE_COMMIT_S_MAX: Final = 0.002
@@ -995,7 +995,7 @@ ARCHIVE_CACHE_BYTES: Final = 64 * 1024 * 1024
 ARCHIVE_ROUND_S: Final = 5.0
 # mailboxes that it examines in one step; most of them take 10 µs
 ARCHIVES_PER_TICK: Final = 16
-# of one mailbox, before the others have their turn
+# of one mailbox, before the others run
 ARCHIVE_BLOCKS_PER_SLICE: Final = 256
 # objects read at the same time, each in a thread
 ARCHIVE_DOWNLOADS_MAX: Final = 4
@@ -1239,7 +1239,7 @@ MQTT_SUBJECT_BYTES_MAX: Final = 2000
 MQTT_PACKET_ITEMS_MAX: Final = 1024
 # each subscription adds so many to SUBSCRIPTION_TOKENS_MAX; Home Assistant needs 3 to 5
 MQTT_LEVELS_PER_FILTER: Final = 8
-# consecutive publications that are processed together: about one turn of a connection
+# consecutive publications that are processed together: about one slice of a connection
 MQTT_RUN_MAX: Final = internal_bound("mqtt_run", 256)
 #: the specification demands 23; clients use UUIDs and host names
 MQTT_CLIENT_ID_BYTES_MAX: Final = 256
@@ -1297,7 +1297,7 @@ AMQP_TABLE_DEPTH_MAX: Final = 32
 AMQP_CHANNELS_MAX: Final = 2047
 # publications and acknowledgements of one connection in progress; then it is not read
 AMQP_UNCONFIRMED_MAX: Final = 4096
-# messages that are stored or fetched together: about one turn of a connection
+# messages that are stored or fetched together: about one slice of a connection
 AMQP_RUN_MAX: Final = internal_bound("amqp_run", 256)
 # pause before a fetch or an acknowledgement is tried again, for example without a leader
 AMQP_RETRY_S: Final = 0.5
@@ -1339,7 +1339,7 @@ KAFKA_BATCH_RECORDS_MAX: Final = 50_000
 KAFKA_BATCHES_BYTES_MAX: Final = 128 * 1024 * 1024
 #: more would hardly fit into the headers of a message
 KAFKA_RECORD_HEADERS_MAX: Final = 1000
-# of a batch, before other clients have their turn
+# of a batch, before it yields to other clients
 KAFKA_STEP_RECORDS: Final = internal_bound("kafka_step_records", 500)
 #: a mailbox knows the next sequence of a silent producer; same as Kafka
 KAFKA_PRODUCER_KEPT_S: Final = 86_400
@@ -1419,7 +1419,7 @@ A2A_CALLERS_MAX: Final = 10_000
 A2A_PUSH_CONFIGS_MAX: Final = 10
 # of one, with its credentials; most HTTP servers accept no longer header
 A2A_PUSH_CONFIG_BYTES_MAX: Final = 8192
-# configurations whose events a gateway awaits for one agent at the same time; others take turns
+# configurations whose events a gateway awaits for one agent at the same time; others alternate
 A2A_PUSH_ACTIVE_MAX: Final = 500
 #: a receiver that fails for this time gets no more notifications of the task
 A2A_PUSH_RETRY_S: Final = 86_400.0

@@ -404,7 +404,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
             self._hub = None
 
     def _on_readable(self, loop: Any) -> None:
-        """Deliver one message per turn of the event loop, and then schedule the next turn."""
+        """Deliver one message per iteration of the event loop, and then schedule the next call."""
         try:
             self.drain_events(self, timeout=0)
         except TimeoutError:

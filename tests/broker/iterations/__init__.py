@@ -1,1 +1,1 @@
-"""No turn of the event loop takes long, whatever the broker does."""
+"""No iteration of the event loop takes long, whatever the broker does."""

@@ -1,4 +1,4 @@
-"""A broker with much data, which records its longest turn for each command, page and job."""
+"""A broker with much data, which records its longest iteration for each command, page and job."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ Request = tuple[str, Body, bytes]  # the command with its argument, the body, an
 
 
 class Sizes(NamedTuple):
-    """How much data the situations have. With these, work for each item exceeds one turn."""
+    """How much data the situations have. With these, work for each item exceeds one iteration."""
 
     messages: int = 10_000  # in one mailbox
     tasks: int = 600  # in one mailbox
@@ -66,7 +66,7 @@ class HttpRequest:
 class Scene:
     """One server on a disk, with a real NATS connection.
 
-    `longest` has the work of the longest turn: by the name of a command, the path of a page, or the
+    `longest` has the work of the longest iteration: by the name of a command, the path of a page, or the
     name of a job. `ask`, `ask_all`, `page` and `job` count, and `prepare` does not.
     """
 
@@ -102,13 +102,13 @@ class Scene:
 
     @contextmanager
     def job(self, name: str) -> Iterator[None]:
-        """Count the turns of the block under this name."""
+        """Count the iterations of the block under this name."""
         with WorkCounter(self.host.loop) as work:
             yield
         self.longest[name] = max(self.longest.get(name, 0), work.most)
 
     def wait(self, name: str, seconds: float, until: Callable[[], object]) -> None:
-        """Let the time pass at once, and count the turns until a job has had its effect."""
+        """Let the time pass at once, and count the iterations until a job has had its effect."""
         self.host.clock.advance(seconds)
         for _ in range(120):
             with self.job(name):
@@ -131,7 +131,7 @@ class Scene:
         return reply
 
     def ask_all(self, requests: list[Request], client: NatsClient | None = None) -> list[Reply]:
-        """Like `prepare`, and count the turns for the command of the first request."""
+        """Like `prepare`, and count the iterations for the command of the first request."""
         client = client or self.client
         data = _frames(client, requests)
         noun, verb, *_ = requests[0][0].split(".")
@@ -140,7 +140,7 @@ class Scene:
         return take_replies(client)
 
     def ask(self, command: str, body: Body = b"", **headers: str | float) -> Reply:
-        """Send one request, count its turns, and return its reply, which must be no error."""
+        """Send one request, count its iterations, and return its reply, which must be no error."""
         [reply] = self.ask_all([request(command, body, **headers)])
         return reply
 
@@ -161,7 +161,7 @@ class Scene:
     # --- Monitoring pages -------------------------------------------------------------------------
 
     def page(self, path: str, **query: str) -> Reply:
-        """Build and encode a JSON page, and count its turns."""
+        """Build and encode a JSON page, and count its iterations."""
 
         async def build() -> Reply:
             if path in PAGES:
@@ -174,7 +174,7 @@ class Scene:
         return self.run(path, build())
 
     def http(self, path: str, **fields: Any) -> web.Response:
-        """Call the handler of a route with an `HttpRequest`, and count its turns."""
+        """Call the handler of a route with an `HttpRequest`, and count its iterations."""
         request = cast("web.Request", HttpRequest(**fields))
 
         async def respond() -> web.Response:
@@ -195,7 +195,7 @@ class Scene:
         self.run("history sample", self._pages.sample())
 
     def run(self, name: str, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        """Run a coroutine that awaits only `asyncio.sleep(0)`, with one step in each turn."""
+        """Run a coroutine that awaits only `asyncio.sleep(0)`, with one step in each iteration."""
         with self.job(name):
             while True:
                 try:

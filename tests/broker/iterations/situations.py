@@ -76,7 +76,7 @@ def states(scene: Scene, address: str) -> dict[str, int]:
 
 @contextmanager
 def until_reclaimed(scene: Scene, name: str, seconds: float = 0) -> Iterator[None]:
-    """After the block, count the turns until the reclaimer has deleted what the block has left."""
+    """After the block, count the iterations until the reclaimer has deleted what the block has left."""
     counts = [scene.host.broker.counters.reclaimed]
     yield
 

@@ -1,4 +1,4 @@
-"""The longest turn of each command, monitoring page and background job stays below the bound.
+"""The longest iteration of each command, monitoring page and background job stays below the bound.
 
 A new one needs a situation in situations.py. The unit of work is a call, so the test sees no work
 inside C functions.
@@ -58,7 +58,7 @@ JOBS: Final = {
     "registry/": "silent agents",
     "v1/push_dispatcher.py": "pushed messages",
 }
-# Those whose turns other tests count, because they need clients of their own.
+# Those whose iterations other tests count, because they need clients of their own.
 JOBS_OF_OTHER_TESTS: Final = {
     "access/stops.py": "tests/access/test_stops.py",
     "features/federation/": "tests/features/federation/test_access.py",
@@ -67,7 +67,7 @@ JOBS_OF_OTHER_TESTS: Final = {
     "protocols/jetstream/": "tests/protocols/jetstream/test_stream_iterations.py",
     "protocols/mqtt/": "tests/protocols/mqtt/test_iterations.py",
 }
-# Those that no test counts, and what limits their turns.
+# Those that no test counts, and what limits their iterations.
 UNCOUNTED_JOBS: Final = {
     "access/": "each timer concerns one key server, or one question to a model",
     "base/": "the schedulers themselves",

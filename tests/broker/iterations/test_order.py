@@ -1,4 +1,4 @@
-"""Work that takes several turns has the same results as if it took one."""
+"""Work that takes several iterations has the same results as if it took one."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ONE_LEASE = {"group_name": "g", "config": {"num_msgs": 2, "hold": True, "max_wai
 
 @pytest.fixture
 def broker() -> Iterator[InProcessBroker]:
-    """A broker that is so slow that each step ends its turn."""
+    """A broker that is so slow that each step ends its slice."""
     broker = InProcessBroker(clock=BusyClock(), embedding="none")
     broker.client().command("MAILBOX.CREATE", {"name": "box"})
     yield broker
@@ -162,7 +162,7 @@ def test_graceful_close_waits_only_for_the_commands_that_run(
 
 @pytest.mark.parametrize("mailboxes", [1, 20])
 def test_burst_in_several_batches_keeps_its_order(broker: InProcessBroker, mailboxes: int) -> None:
-    """A batch ends after many messages with options, or when new subjects have used up the turn."""
+    """A batch ends after many messages with options, or when new subjects have used up the slice."""
     for number in range(mailboxes):
         broker.client().command("MAILBOX.CREATE", {"name": f"box{number}"})
     listener = Listener(broker)

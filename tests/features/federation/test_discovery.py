@@ -42,7 +42,7 @@ def test_hidden_agents_of_a_peer_are_not_counted() -> None:
         assert found("receive $agents", "send $peers.>", verified=True) == ([], 0)
         too_many = [f"receive $agents.team{number}.>" for number in range(PEER_PATTERNS_MAX + 1)]
         assert found(*too_many, "send $peers.>") == ([], 0)
-        for number in range(9):  # more than one turn checks
+        for number in range(9):  # more than one iteration checks
             register(eu.nodes[0], eu.operator, name=f"more.n{number}")
         addresses, total = found("receive $agents", "send $peers.>", limit=11)
         assert (len(addresses), total) == (11, 12)

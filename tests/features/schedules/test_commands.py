@@ -177,7 +177,7 @@ def test_runs_after_a_restart_without_a_request(tmp_path: Path) -> None:
 
 def test_stop_at_each_step_of_a_round(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     site = SchedulingBroker(tmp_path, sync=False)
-    # more than one round, and more than one turn of the scans
+    # more than one round, and more than one iteration of the scans
     names = [str(number) for number in range(70)]
     for name in names:
         site.set(name=name, every=10)

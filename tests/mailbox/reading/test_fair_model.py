@@ -120,7 +120,7 @@ class FairMailbox:
 
 
 class RotationCheck:
-    """Checks the order of deliveries: by priority, by key in turns, and by id within a key."""
+    """Checks the order of deliveries: by priority, by key round-robin, and by id within a key."""
 
     def __init__(self, world: FairMailbox) -> None:
         self.world = world
@@ -302,6 +302,6 @@ def test_a_waiting_priority_is_overtaken_only_so_often(seed: int) -> None:
                 & set(priorities[priorities.index(served) + 1 :])
             )
             assert passed["urgent"] <= 4
-            assert passed["normal"] <= 4 + 1  # each priority between may have its turn first
+            assert passed["normal"] <= 4 + 1  # each priority between may be served first
             assert passed["low"] <= 4 + 2
     world.finish()

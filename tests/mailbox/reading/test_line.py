@@ -1,4 +1,4 @@
-"""Idle workers cost an event nothing, and get their turns in order."""
+"""Idle workers cost an event nothing, and are served in order."""
 
 from __future__ import annotations
 

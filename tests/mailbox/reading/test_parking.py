@@ -1,4 +1,4 @@
-"""An event visits only the waiting requests that it can serve, and these keep their turns."""
+"""An event visits only the waiting requests that it can serve, and these keep their positions."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def test_parked_windows_learn_that_their_group_is_removed(box: TaggedBox) -> Non
 
 @pytest.mark.slow
 def test_search_that_frees_a_full_group_skips_nothing(box: TaggedBox) -> None:
-    """The urgent tier has its turn before the search finds the expired message."""
+    """The urgent tier is served before the search finds the expired message."""
     expiring_ids = [box.send("x", ttl=ttl_s) for ttl_s in (1, 3, 5)]
     assert box.fetch() == expiring_ids
     while capacity := min(UNACKED_PER_GROUP_MAX - box.group.unacked_count, FETCH_MESSAGES_MAX):

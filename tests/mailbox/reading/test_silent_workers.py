@@ -1,4 +1,4 @@
-"""Waiting workers take turns, and one that has missed the end of a lease gets nothing until it shows a sign of life."""
+"""Waiting workers alternate, and one that has missed the end of a lease gets nothing until it shows a sign of life."""
 
 from __future__ import annotations
 

@@ -53,7 +53,7 @@ class StagedTaskModel:
             )
         elif name == "slow":
             for _ in range(4):
-                broker.broker.commit.close_batch()  # each commit takes one turn
+                broker.broker.commit.close_batch()  # each commit takes one iteration
         elif name == "return":
             outcome = self.random.choice(("release", "retry"))
             self.caller.publish(

@@ -59,7 +59,7 @@ def _life(broker: OneBroker, **headers: Any) -> str:
         update(client, message, state="completed", result=[1]),
     ]
     seen += [get(client, opened["task"], limit=0), client.command("TASK.LIST.box")]
-    assert seen[-2] == get(client, opened["task"], after=3)  # this reply waits for its turn
+    assert seen[-2] == get(client, opened["task"], after=3)  # this reply waits in the queue
     broker.restart()
     assert seen[-2] == get(broker.client(), opened["task"], limit=0)
     return str(seen).replace(opened["task"], "")

@@ -1,4 +1,4 @@
-"""Many callers wait for tasks: their places, their replies in turns, and WAIT.END."""
+"""Many callers wait for tasks: their places, their replies in slices, and WAIT.END."""
 
 from __future__ import annotations
 

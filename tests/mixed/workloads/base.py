@@ -112,7 +112,7 @@ class Workload:
             )
 
     async def ticks(self, interval_s: float) -> AsyncIterator[int]:
-        """Counts until the round ends, with a pause after each turn."""
+        """Counts until the round ends, with a pause after each tick."""
         for tick in count():
             if self.context.ending.is_set():
                 return

@@ -1,4 +1,4 @@
-"""What consumers get: before the limits of their queue, in turns, and in time. differential/ compares the rest with RabbitMQ."""
+"""What consumers get: before the limits of their queue, evenly, and in time. differential/ compares the rest with RabbitMQ."""
 
 from __future__ import annotations
 

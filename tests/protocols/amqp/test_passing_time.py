@@ -16,7 +16,7 @@ from tests.protocols.amqp.simulated import Port, bodies, encoded, publication
 
 @contextmanager
 def passing_time(amqp: Port) -> Iterator[None]:
-    """Each turn of the event loop takes longer than the shortest time to live."""
+    """Each iteration of the event loop takes longer than the shortest time to live."""
     loop = amqp.scene.host.loop
     before, loop.on_turn = loop.on_turn, partial(loop.clock.advance, 0.001)
     yield

@@ -38,7 +38,7 @@ async def connect(connections: HttpConnections) -> AsyncIterator[Any]:
     with ExitStack() as sockets:
         yield connect
         connections.abort_late(connections.clock.monotonic_s() + HTTP_IDLE_S)
-        await anyio.lowlevel.checkpoint()  # the transports close in the next turn
+        await anyio.lowlevel.checkpoint()  # the transports close in the next iteration
     assert not [*connections.open, *connections.idle]
 
 

@@ -57,7 +57,7 @@ def state(js: JsClient, name: str = "S") -> tuple[int, int, dict[str, int]]:
 
 @contextmanager
 def short_iterations(js: JsClient, calls_max: int = ITERATION_CALLS_MAX) -> Iterator[None]:
-    """Assert that no turn of the event loop does too much work during the block."""
+    """Assert that no iteration of the event loop does too much work during the block."""
     with WorkCounter(js.broker.loop) as work:
         yield
     assert work.most <= calls_max

@@ -106,7 +106,7 @@ def test_the_largest_batch_in_a_chain_of_streams(boss: JsClient) -> None:
     for number in range(1, STREAM_BATCH_MESSAGES_MAX):
         boss.post(f"a.{number}", b"", {"Nats-Batch-Id": "b", "Nats-Batch-Sequence": number})
     boss.broker.loop.run()
-    # an atomic batch is staged in one turn, with the messages that it replaces
+    # an atomic batch is staged in one iteration, with the messages that it replaces
     with short_iterations(boss, ATOMIC_CALLS_MAX):
         boss.put(
             "a.0",

@@ -41,7 +41,7 @@ async def test_it_waits_unless_its_topics_are_missing(
     joining = asyncio.create_task(
         requests.join(KafkaClient(broker.broker, 1000, "127.0.0.1"), request)
     )
-    for _ in range(len(topics) + 3):  # the broker and the request take turns
+    for _ in range(len(topics) + 3):  # the broker and the request alternate
         await asyncio.wait([joining], timeout=0)
         broker.advance(0)
     assert joining.done() is not waits

@@ -195,7 +195,8 @@ class Routing:
     ) -> None:
         """Open a queue, and call `done` with an `OpenedQueue`.
 
-        This is needed before a consumer begins, while it waits for its turn, and before each `get`.
+        This is needed before a consumer begins, while it waits to become active, and before each
+        `get`.
         """
         added = EXCLUSIVE if exclusive else int(consumes)
         self._add(_Job(partial(self._open, queue, added, number), done))

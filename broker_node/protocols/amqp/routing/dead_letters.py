@@ -51,7 +51,7 @@ from mq9.protocol.options import SendOptions
 
 log = logging.getLogger("mq9.amqp")
 
-STEP: Final = internal_bound("amqp.dead_letters.step", 128)  # messages that are removed in one turn
+STEP: Final = internal_bound("amqp.dead_letters.step", 128)  # messages to remove in one slice
 _RETRY_S: Final = 1.0
 # A copy does not inherit these headers.
 _REPLACED: Final = (
@@ -107,7 +107,7 @@ class DeadLetters:
         return len(self._letters)
 
     def add(self, group: Group, delivery: Delivery, reason: Reason) -> None:
-        """Take a message from its consumers now, and move it in a later turn."""
+        """Take a message from its consumers now, and move it in a later iteration."""
         self._queue.withhold(group, delivery)
         self._letters.append(_Letter(group, delivery, reason))
         if len(self._letters) == 1:

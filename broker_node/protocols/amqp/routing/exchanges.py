@@ -76,7 +76,7 @@ COPY: Final = Origin(
 )
 # One commit removes so many bindings, so that other clients wait only milliseconds.
 _REMOVED_MAX: Final = internal_bound("amqp.exchanges.removed", 256)
-_LOADED_MAX: Final = internal_bound("amqp.exchanges.loaded", 500)  # bindings in one turn
+_LOADED_MAX: Final = internal_bound("amqp.exchanges.loaded", 500)  # bindings in one iteration
 _TABLES_MAX: Final = internal_bound("amqp.exchanges.tables", 1024)  # of one partition in memory
 _GONE: Final = "MAILBOX_NOT_FOUND"
 _FULL: Final = "MAILBOX_FULL"
@@ -136,8 +136,8 @@ class Exchanges:
     ) -> tuple[Mailbox, Bindings]:
         """Return the mailbox and the bindings of an exchange.
 
-        With `options`, a missing exchange is created. A large table loads over several turns, in
-        which the exchange can be removed, so each pass of the loop looks it up again.
+        With `options`, a missing exchange is created. A large table loads over several iterations,
+        in which the exchange can be removed, so each pass of the loop looks it up again.
         """
         partition = self._partition
         while True:
@@ -150,7 +150,7 @@ class Exchanges:
                 table = self._load(mailbox)
                 if table.loaded_id is None:  # The table is complete.
                     return mailbox, table
-                await wait(partition.timers.at, 0)  # Other clients have their turn.
+                await wait(partition.timers.at, 0)  # Yield to other clients.
             partition.check_open()
 
     def _create(self, request: Request, ask: Ask, options: model.Options | None) -> Mailbox:

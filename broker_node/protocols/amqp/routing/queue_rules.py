@@ -248,7 +248,7 @@ class QueueRules:
         is_busy = has_staged or has_leases or len(self._dead_letters) > 0
         self.idle_until_ms = 0 if is_busy else trimming.next_ms
         if trimming.dropped == STEP or not self._sizes.is_complete:
-            self.plan(0)  # other clients have their turn first
+            self.plan(0)  # other clients run first
         elif trimming.next_ms < NEVER_MS:
             self.plan(trimming.next_ms - trimming.now_ms)
         if has_staged:

@@ -176,7 +176,7 @@ class Queues(PartitionPart):
             mailbox.backend.delete_expiry(due_ms, ExpiryKind.ALARM, pack_u64(mailbox.id))
 
     def on_alarm(self, mailbox: Mailbox) -> None:
-        """Set the next alarm, and refresh the queue in a later turn."""
+        """Set the next alarm, and refresh the queue in a later iteration."""
         self._clear_alarm(mailbox)
         self.set_alarm(mailbox, declared_in(mailbox.definition))
         self.partition.timers.at(
@@ -366,7 +366,7 @@ class Queues(PartitionPart):
             request.record(model.success_with((0, 0)))
 
     async def open(self, request: Request, ask: Ask) -> Opened | int:
-        """Open a queue for a new consumer, a consumer that waits for its turn, or one basic.get.
+        """Open a queue for a new consumer, an inactive consumer that asks again, or one basic.get.
 
         Only a new consumer sets `ask.consumers`. A broker of an earlier release sets no
         `ask.consumer`, and gets only the number of messages.

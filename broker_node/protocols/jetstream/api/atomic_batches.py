@@ -4,8 +4,8 @@ The client numbers its messages from 1, in `Nats-Batch-Sequence`. They wait in t
 leader (../streams/open_batches.py), and each gets an empty reply. `Nats-Batch-Commit` ends the
 batch: with `1`, its message is the last one, and with `eob`, its message is not stored.
 
-Then all messages are checked, and staged in the same turn. Large removals of the messages that they
-replace can follow in later commits. See docs/design/jetstream.md#batches.
+Then all messages are checked, and staged in the same iteration. Large removals of the messages that
+they replace can follow in later commits. See docs/design/jetstream.md#batches.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Lets a publication or an atomic batch wait for the search that its conditions need.
 
 A condition with wildcards can need a long search (../streams/conditions.py), but a message is
-checked and staged in one turn. So the search runs first. Its result is in `Streams.last_matches`
-only during the call that follows it, because any later change could make it wrong.
+checked and staged in one iteration. So the search runs first. Its result is in
+`Streams.last_matches` only during the call that follows it, because any later change could make it
+wrong.
 """
 
 from __future__ import annotations

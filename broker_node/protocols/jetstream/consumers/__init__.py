@@ -10,5 +10,5 @@ A stored message takes this path:
 5. cleaner.py removes the message, if the retention of the stream asks for that.
 
 consumers.py connects these parts for one stream. Long work is a generator (`Work`), which
-scheduling.py runs in turns with other work.
+scheduling.py runs interleaved with other work.
 """

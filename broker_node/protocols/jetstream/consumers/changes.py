@@ -1,7 +1,7 @@
 """Passes the new and the removed messages of a stream to its consumers.
 
 A few consumers get each change at once. For more, the changes are collected by filter, and passed
-on in rounds, which take turns with other work. A consumer gets all changes of a round together, so
+on in rounds, which alternate with other work. A consumer gets all changes of a round together, so
 its backlog always is that of some moment of the stream. The longer a round takes, the more messages
 the next one passes on with the same work.
 

@@ -42,7 +42,7 @@ class Cleaner:
         # even a few consumers are asked only about the messages of their present filters.
         self.asks_by_filter = False
         self._search: Work | None = None  # It adds all messages of the stream to `unneeded`.
-        self._step: Work | None = None  # A step that continues in the next turn.
+        self._step: Work | None = None  # A step that continues in the next iteration.
         self._timer: Timer | None = None
         self._is_committing = False
 
@@ -125,7 +125,7 @@ class Cleaner:
             else:
                 for consumer in owner.by_name.values():
                     removable -= consumer.needed(removable)
-            # The consumers can change between two turns.
+            # The consumers can change between two iterations.
             are_answers_outdated = additions != owner.tree.additions or not owner.knows_needs
             if are_answers_outdated:
                 self.release_soon(removable)

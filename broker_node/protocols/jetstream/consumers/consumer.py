@@ -122,9 +122,9 @@ class Consumer:
         self.ack_start = f"$JS.ACK.{self.stream.name}.{self.name}.".encode()
         self._has_acks = config.ack_policy != "none"
         self._acked_ms = 0
-        # With `ack_policy: all`, the messages up to this one are being finished in turns.
+        # With `ack_policy: all`, the messages up to this one are being finished in slices.
         self._acked_seq = 0
-        self._unconfirmed: list[Done] = []  # These requests wait for the last of those turns.
+        self._unconfirmed: list[Done] = []  # These requests wait for the last of those slices.
 
         # Rows. In a cluster, the next leader continues every consumer.
         may_move = self.partition.shard is not None and self.stream.mailbox.backend.is_writable
@@ -133,7 +133,7 @@ class Consumer:
         self._save_seq = 0  # The position when `_save_s` was set.
 
         # Steps.
-        self._is_awake = False  # It waits for its turn.
+        self._is_awake = False  # It waits for its slice.
         self._items = 0  # What `owner.items` has counted for its messages.
         self._timer: Timer | None = None
         self._timer_s = inf
@@ -218,7 +218,7 @@ class Consumer:
     def _start_filling(self) -> None:
         """Start the search for the backlog.
 
-        The search takes turns with the scans of other users, and belongs to no connection.
+        The search alternates with the scans of other users, and belongs to no connection.
         """
         backlog = self.backlog
         self._fill_s = inf
@@ -631,7 +631,7 @@ class Consumer:
                 finish_later(self.stream, self._finish_rest())
 
     def _finish_rest(self) -> Work:
-        """Finish the messages up to `_acked_seq` in turns, and then confirm the requests."""
+        """Finish the messages up to `_acked_seq` in slices, and then confirm the requests."""
         try:
             while not self.is_closed and (seqs := self.unacked.up_to(self._acked_seq, _STEP_ACKS)):
                 self._finish(seqs)

@@ -62,7 +62,7 @@ _NUMBER_BITS: Final = 62  # The size of `ConsumerRecord.number`.
 class Consumers:
     """All consumers of one stream, and the listener for its events.
 
-    The stored consumers are loaded in turns, or when a request names them. A name is never both in
+    The stored consumers are loaded in slices, or when a request names them. A name is never both in
     `_unloaded` and in `by_name`. Only `_add` and `_discard` change `by_name`, and they keep `tree`,
     `filtered` and the shares in step with it.
     """
@@ -199,7 +199,7 @@ class Consumers:
         `create` or `update` must follow the last step at once.
         """
         yield from self._load_rest()
-        # The check begins again if a consumer was added between two of its turns.
+        # The check begins again if a consumer was added between two of its slices.
         additions = -1
         while additions != self.tree.additions:
             additions = self.tree.additions
@@ -529,7 +529,7 @@ class Consumers:
 
     def on_closed(self, is_deleted: bool) -> None:
         """Close all consumers, because the stream is deleted or moves, or the broker stops."""
-        # A broker that stops has no further turn, so it does all the work at once.
+        # A broker that stops has no further iteration, so it does all the work at once.
         is_stopping = not is_deleted and self.stream.partition.shard is None
         if is_stopping:
             self.save()
@@ -542,7 +542,7 @@ class Consumers:
             pass
         if is_deleted:
             finish(self.stream, steps)
-        elif self.by_name:  # All streams of a shard close together, so they must take turns.
+        elif self.by_name:  # All streams of a shard close together, so they must yield.
             self.stream.host.steps.run(self.stream.account, partial(finish, self.stream, steps))
 
     def _close_all(self, *, is_deleted: bool) -> Work:

@@ -6,7 +6,7 @@ may receive the stream get it. Only NATS has deliveries under another subject, a
 of other protocols see the subject of their subscription.
 
 A sender *watches* the subject to which it delivers. When a subscription begins or ends, or a slow
-client catches up, the outlet calls the watchers of that subject in a later turn.
+client catches up, the outlet calls the watchers of that subject in a later iteration.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The open requests of a pull consumer, which get its messages in turns.
+"""The open requests of a pull consumer, which get its messages round-robin.
 
 A request (CONSUMER.MSG.NEXT) asks for a number of messages or bytes. It stays open until it has got
 them, or until a status ends it. The statuses are those of nats-server.
@@ -128,7 +128,7 @@ def _parse(payload: bytes) -> _Body:
 
 
 class PullSender:
-    """The open requests of a pull consumer, in the order of their turns.
+    """The open requests of a pull consumer, in round-robin order.
 
     Only `_open` adds to `_requests`, and only `_end` removes from it. They keep `_line`,
     `_no_wait`, `_subjects`, `_wanted` and the share of the account in step. A request in `_absent`

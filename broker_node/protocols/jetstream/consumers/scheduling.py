@@ -2,7 +2,7 @@
 
 Long work is a generator of the type `Work`. It yields the cost of what it has just done, as the
 number of rows that take as long to read. Other work can run at each `yield`, and change the stream
-or its consumers. The deliveries of consumers take turns in `ConsumerScheduler`.
+or its consumers. The deliveries of consumers alternate in `ConsumerScheduler`.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ def as_scan(steps: Work) -> Work:
 
 
 def finish(stream: Stream, steps: Work) -> None:
-    """Do small work at once, and the rest of large work in turns."""
+    """Do small work at once, and the rest of large work in slices."""
     if advance(steps):
         finish_later(stream, steps)
 
 
 def finish_later(stream: Stream, steps: Work) -> None:
-    """Do work in turns with that of other streams. It continues after the stream has closed."""
+    """Do work interleaved with that of other streams. It continues after the stream has closed."""
     stream.run_in_slices(as_scan(steps))
 
 
@@ -71,7 +71,7 @@ class ConsumerScheduler:
             self._timers.at(self._now_s(), self._run)
 
     def _run(self) -> int:
-        """Give consumers their turns until the step is over, and return the amount of work."""
+        """Give consumers their slices until the step is over, and return the amount of work."""
         work = 0
         end_s = self._now_s() + STEP_S
         try:

@@ -330,7 +330,7 @@ class Restore(ArchiveTransfer):
             consumer = stream.consumers.create(
                 config, self.account, self.author, ignore_result, b""
             )
-            consumer.unacked = unacked  # it searches its backlog in a later turn
+            consumer.unacked = unacked  # it searches its backlog in a later iteration
             consumer.save(None, is_complete=True)
             yield _CONSUMER_ROWS + config.filter_tokens + len(unacked)
 

@@ -117,7 +117,7 @@ class Snapshot(ArchiveTransfer):
         self._unsent = bytearray(BEGINNING)
         self._parts = self._read()
         self._records = 0
-        self._is_awake = False  # a turn is queued
+        self._is_awake = False  # a slice is queued
 
     def begin(self, **fields: object) -> None:
         super().begin(**fields)

@@ -5,7 +5,7 @@ another subject has the expected sequence. A literal subject needs one read. A p
 search of the index, and a long search runs in steps first (../api/wide_conditions.py).
 
 A result refers to the staged state at the end of its search. So the message must be staged in the
-same turn of the event loop.
+same iteration of the event loop.
 """
 
 from __future__ import annotations

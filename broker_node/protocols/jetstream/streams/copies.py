@@ -307,7 +307,7 @@ class Copier:
             partition.request_leader(self._origin, READ, body, done)
 
     def _on_reply(self, read: Read, failure: Mq9Error | None, body: bytes) -> None:
-        """Queue a reply for its turn, or drop it if the account's waiting steps hold too much."""
+        """Queue a reply as a step, or drop it if the account's waiting steps hold too much."""
         steps = self._stream.host.steps
         account = self._stream.account
         size_bytes = min(len(body), STREAM_COPY_BYTES)  # the largest message must fit too

@@ -2,8 +2,8 @@
 
 `check_draft` checks the conditions and limits, and computes the value of a counter and the first
 time of a schedule. It stages nothing, so an atomic batch can check all its messages first.
-`store_draft` stages the result. It must follow in the same turn, because the checks refer to the
-staged state.
+`store_draft` stages the result. It must follow in the same iteration, because the checks refer to
+the staged state.
 """
 
 from __future__ import annotations

@@ -79,7 +79,7 @@ class Republisher:
 
 
 def memory_of(message: Publish) -> int:
-    """The bytes of a message that waits for its turn."""
+    """The bytes of a message that waits in the queue."""
     return _WAITING_BYTES + len(message.subject) + len(message.header) + len(message.payload)
 
 

@@ -83,7 +83,7 @@ _RUN_LINES: Final = re.compile(rb"(?i)[\r\n][^!-~\r\n]*+Nats-Schedule(?:r|-Next)
 _WAIT_S_MAX: Final = 10.0  # the real time can jump meanwhile
 _WAIT_S_MIN: Final = 0.001  # between two steps
 _RETRY_S: Final = 1.0  # while the store takes no changes
-# After so many runs, other clients have their turn.
+# After so many runs, it yields to other clients.
 _STEP_RUNS: Final = internal_bound("jetstream.scheduler.step_runs", 50)
 _RUN_WORK: Final = 40  # of a run, for the timers
 

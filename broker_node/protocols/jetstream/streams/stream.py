@@ -347,14 +347,14 @@ class Stream(StreamReader):
         self.mailbox.stream = None
 
     def run_step(self, call: Callable[[], None]) -> None:
-        """Run a step now or in a later turn, and stay alive until then."""
+        """Run a step now or in a later iteration, and stay alive until then."""
         self.host.steps.run(self.account, partial(self._run_step, call))
 
     def _run_step(self, call: Callable[[], None]) -> None:
         call()
 
     def run_in_slices(self, steps: Iterator[int]) -> None:
-        """Run each step in a later turn, and stay alive until the last one."""
+        """Run each step in a later iteration, and stay alive until the last one."""
 
         def run_next() -> None:
             if next(steps, None) is not None:

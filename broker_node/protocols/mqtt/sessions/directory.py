@@ -320,7 +320,7 @@ class SessionBrokers:
         self._release_if_current()
 
     def _after_earlier_messages(self, node: str, done: _EncodedReplied, reply: bytes) -> None:
-        """Reply when `node` has all earlier messages of this broker, also those of this turn."""
+        """Reply when `node` has all earlier messages of this broker, even from this iteration."""
         if node in ("", self.node):
             done(None, reply)
             return
@@ -384,7 +384,7 @@ class SessionBrokers:
             self._ask(slot, READ, body, on_replied, self._now_s() + MQTT_LEADER_WAIT_S)
 
     def _run_as_step(self, call: Callable[..., None], *args: object) -> None:
-        """Run a call in turns with other work.
+        """Run a call interleaved with other work.
 
         The requests for all slots of a shard arrive together, and so do their replies.
         """

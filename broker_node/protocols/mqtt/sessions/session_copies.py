@@ -6,7 +6,7 @@ waits in the *lane* of its slot until batches have carried all its copies to the
 
 Each slot has one batch on its way, and the next copies wait for it. So they keep their order, also
 if a batch is repeated. A message for very many sessions needs several batches, and other clients
-have their turns between them. If more waits than fits into a batch, accounts alternate. The broker
+run between them. If more waits than fits into a batch, accounts alternate. The broker
 reads nothing from a client for which many copies wait.
 """
 
@@ -80,7 +80,7 @@ class _Part(msgspec.Struct, eq=False):
     next_queue: int = 0
 
 
-_Lane = dict[str, deque[_Part]]  # by account; the next turn is first
+_Lane = dict[str, deque[_Part]]  # by account; in round-robin order
 
 
 def _size_of(copy: Copy) -> int:
@@ -90,7 +90,8 @@ def _size_of(copy: Copy) -> int:
 def _take_batch(lane: _Lane) -> tuple[list[Copy], list[_Part]]:
     """Take the next batch from a lane. Return its copies, and the parts that it finishes.
 
-    The accounts take turns, with one message each. The copies are in the order of publication.
+    The accounts are served round-robin, with one message each. The copies are in the order of
+    publication.
     """
     numbered: list[tuple[int, Copy]] = []
     finished: list[_Part] = []

@@ -159,7 +159,7 @@ class SlotSessions:
             done(_moved_error(), NO_RESULT)
             return
         try:
-            self._partition.check_open()  # the request may have waited for its turn
+            self._partition.check_open()  # the request may have waited in a queue
             match request:
                 case Store():
                     self._queues.store(request, done)

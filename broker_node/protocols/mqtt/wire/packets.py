@@ -196,7 +196,7 @@ class Disconnect(msgspec.Struct):
 class UnfinishedPacket(msgspec.Struct):
     """A marker that the parser has read only a part of a packet with many filters.
 
-    Other clients can have their turn before it continues.
+    Other clients can run before it continues.
     """
 
 

@@ -66,7 +66,7 @@ class Gate:
             # If the task is suspended meanwhile, it must continue at once.
             wait = Wait(until_ms=run.store.now_ms(), name=step_name)
             await run.waits.wait(wait, self._is_removed.wait)
-        # The cancellation needs some turns of the event loop to reach a nested branch.
+        # The cancellation needs some iterations of the event loop to reach a nested branch.
         await run.dispatcher.settled()
 
     def count_steps(self, change: int) -> None:

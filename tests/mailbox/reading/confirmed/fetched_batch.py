@@ -78,7 +78,7 @@ class FetchedBatch:
         ]
 
     def begin(self, report: Report) -> bytes:
-        """Send a report, without a turn of the event loop. Returns the subject of its reply."""
+        """Send a report, without an iteration of the event loop. Returns the subject of its reply."""
         if isinstance(report.fields, bytes):
             command = self.worker.outcomes[1].decode().removeprefix("$mq9.AI.")
             return self.worker.publish(command, report.fields)
@@ -92,7 +92,7 @@ class FetchedBatch:
         return any(each[0] == subject for each in self.worker.received)
 
     def confirm(self, report: Report) -> None:
-        """Send a report. The broker runs until it replies, and no turn longer."""
+        """Send a report. The broker runs until it replies, and no iteration longer."""
         subject = self.begin(report)
         run_until_reply(self.deployment.host, lambda: self.has_reply(subject))
         assert self.worker.decode(subject)["error"] == ""

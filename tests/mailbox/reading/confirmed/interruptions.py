@@ -97,7 +97,7 @@ def pass_time(host: InProcessBroker, seconds: float) -> None:
 
 
 def run_until_reply(host: InProcessBroker, has_reply: Callable[[], bool]) -> None:
-    """Run no turn after that of the reply, so that a crash can follow it at once."""
+    """Run no iteration after that of the reply, so that a crash can follow it at once."""
     while not has_reply():
         assert host.loop.turn() or has_reply()
 

@@ -1,1 +1,1 @@
-"""Tests of the rights, shares and turns of consumers."""
+"""Tests of the rights, shares and time slices of consumers."""

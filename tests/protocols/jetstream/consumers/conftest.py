@@ -37,7 +37,7 @@ class StreamBrokers(BrokersWithUsers):
 def world(request: pytest.FixtureRequest) -> Iterator[StreamBrokers]:
     world = StreamBrokers(OneBroker() if request.param == "server" else Brokers())
     yield world
-    if isinstance(cluster := world.system, Brokers):  # the consumers close in turns
+    if isinstance(cluster := world.system, Brokers):  # the consumers close in slices
         cluster.remove_leader(cluster.slot("$js.S"))
         cluster.run()
     world.system.close()

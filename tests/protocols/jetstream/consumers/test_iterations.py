@@ -1,4 +1,4 @@
-"""Many consumers, filters and requests: the results are exact, and no turn of the event loop is long."""
+"""Many consumers, filters and requests: the results are exact, and no iteration of the event loop is long."""
 
 from __future__ import annotations
 
