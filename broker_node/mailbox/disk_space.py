@@ -21,6 +21,10 @@ Where files cannot be trimmed, workers have a higher watermark in place of rule 
 
 Each broker decides for its own disk, but only the leader of a shard can delete in it. Brokers
 therefore exchange a `DiskReport`.
+
+A snapshot is new data like any other, for a rebuild, a move or a drain. It can arrive faster than
+history goes. So from halfway between the watermark and the level of rule 2, a receiver with history
+gets two parts a second. A copy that waits for a full disk counts as refused data.
 """
 
 from __future__ import annotations

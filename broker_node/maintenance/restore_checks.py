@@ -3,6 +3,9 @@
 It is complete if it contains everything that was acknowledged. The meta service's part shows this.
 It names the *holders* of each slot, which have every committed entry, and can have a *mark* for
 each shard: a position that its log has reached.
+
+Raft entries that the meta node has not applied count too. A missing or corrupt part is fatal only
+if no other has its data.
 """
 
 from __future__ import annotations

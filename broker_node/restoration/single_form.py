@@ -186,6 +186,8 @@ def _keep_undelivered(source: FileReader, target: FileWriter) -> None:
 
     The rows get new numbers, and are also right for a cluster that takes the data before a single
     server has run.
+
+    The server stores them when it starts, since that needs its settings and its audit log.
     """
     numbers: Counter[tuple[int, int]] = Counter()
     for old_slot, payload in _undelivered(source):

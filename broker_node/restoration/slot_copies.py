@@ -5,6 +5,10 @@ It gets the brokers one at a time, so only one of them needs disk space.
 An entry and its rows are one commit, so each complete copy is a state that its slot has had. As in
 an election (docs/design/replication.md#elections), the highest position wins.
 The caller decides whether the brokers are enough to prove that it has every committed entry.
+
+Unacknowledged entries can survive, as after a power failure. Each slot gets its part of the
+idempotency ids that its shard shares. Old logs that end at the origin of a new shard count as
+reaching its first mark.
 """
 
 from __future__ import annotations

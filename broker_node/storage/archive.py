@@ -313,6 +313,8 @@ class ArchiveReader:
 
     A range of messages must be within one tier. `get`, `scan` and `created_ms` raise NotLoaded if
     the next message is in an object that must be downloaded first.
+
+    Only mailboxes with an archive use it.
     """
 
     def __init__(self, store: Store, contents: ContentCache | None = None) -> None:

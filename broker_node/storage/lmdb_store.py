@@ -453,6 +453,10 @@ class LmdbStore:
 
         Returns whether the batch may wait in memory. If not, LMDB has all earlier commits, so that
         a failure of the batch's own transaction concerns no other commit.
+
+        LMDB only ever holds the state after a whole commit, so checkpoints, the growth of the map
+        and the allocation of disk space begin between transactions. Near the disk reserve, a
+        transaction holds at most 256 KiB.
         """
         journal, spread = self._journal, self._spread
         self._unchecked_bytes = 0

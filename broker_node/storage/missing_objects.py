@@ -1,6 +1,10 @@
 """Remembers the objects of the archive that a reader has found missing or corrupt.
 
 Health pages and metrics show them until the object is back, or its messages are deleted.
+
+A missing object stops its readers, because it may come back. Only an operator's purge deletes its
+messages, after a new download has failed in the same way. The list of missing objects is in memory,
+and the next reader renews it after a restart.
 """
 
 from __future__ import annotations

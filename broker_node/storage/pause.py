@@ -9,6 +9,9 @@ only byte is the state:
 
 The broker continues as soon as the file is not locked, which is also the case when the backup dies,
 and at the latest after BACKUP_PAUSE_S_MAX. See docs/design/storage.md#backups.
+
+A lock needs no credentials, and the time limit ends the pause before a replica would fall out of
+sync.
 """
 
 from __future__ import annotations

@@ -5,6 +5,10 @@ needs the GIL for each row, and would compete with the event loop. So it puts ro
 commit waits for the sync of the journal: the commit calls `allow` before the sync, and `wait` after
 it. The last step, which writes the pages, needs no GIL, and runs beside the loop.
 
+With thousands of mailboxes, a transaction takes 15 to 40 ms. Up to 2 MiB of further changes collect
+meanwhile, and an idle tick flushes the rest. On Linux, the thread also starts the writeback with
+`sync_file_range`. Otherwise syncs of the journal would queue behind the next checkpoint.
+
 See docs/design/storage.md#journal.
 """
 

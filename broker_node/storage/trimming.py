@@ -9,6 +9,9 @@ takes more of the disk, further free pages are returned. The limit rises with th
 
 For a running server, `mq9 trim` creates REQUEST_FILE, which the store removes after the work. See
 docs/design/storage.md#trimming.
+
+The sizes of a sparse file count only allocated blocks, and a start recognizes such a file by its
+holes.
 """
 
 from __future__ import annotations

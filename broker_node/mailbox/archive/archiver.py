@@ -13,6 +13,9 @@ the requests of clients, and makes one block at a time:
 Messages with a time to live, a key or a task stay where they are, because the broker itself changes
 or deletes them. In a mailbox without an archive, only the messages with `mq9-storage: archive`
 move.
+
+Other changes wait for a block's commit, so archivers rest nine times as long as each block took.
+Without this, archiving a backlog doubles SEND latency.
 """
 
 from __future__ import annotations

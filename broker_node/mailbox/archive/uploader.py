@@ -4,6 +4,9 @@ The content leaves the disk of the broker with the commit that stores the URL of
 anything fails before that, the block stays as it is, and the next upload creates the same object
 again. So no failure loses messages, and a new leader of a slot can continue at any time. An object
 that was uploaded in vain may remain.
+
+An object is named by its content. The local copy is deleted only after the object has been read
+back, because some S3-compatible stores alter what they receive.
 """
 
 from __future__ import annotations
