@@ -12,6 +12,9 @@ asks here before it processes input. Three numbers decide:
 While the pressure is at most 1 and nobody waits, all input passes. Otherwise only light connections
 within their tolerance do. The others wait, and continue in the order of their usage, the lowest
 first.
+
+The limit on the work in progress stays between 1 and 4 MiB, and each message counts 1 KiB more than
+its size. Above 64 MiB, the broker reads from no client.
 """
 
 from __future__ import annotations

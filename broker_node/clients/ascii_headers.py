@@ -3,6 +3,10 @@
 NATS headers are ASCII by their specification, and the client for Java stops reading at any other
 byte. Stored headers stay UTF-8, so limits, filters, JSON replies and other protocols never see the
 encoding. docs/design/core.md#ascii-headers has the reasons for these rules.
+
+A header that the broker converts from another form is stored with a tab after its colon, unless it
+is ASCII. Every parser skips the tab, and it tells such a header from that of a NATS sender. Older
+messages are recognized only by their `mqtt-qos`, `amqp-` or `kafka-` lines.
 """
 
 from __future__ import annotations

@@ -4,6 +4,10 @@ The row `time` in the table META connects the broker time with the time since th
 booted. So the next process knows how long the broker was stopped, even if the clock of the machine
 was changed meanwhile. mq9/common/base/clock.py describes the times, and docs/design/core.md#time
 the reasons.
+
+The row has the broker time, the shift, the boot id and the uptime. The uptime includes the sleep of
+a laptop. After a reboot, broker time is real time minus the shift, but never less than the saved
+value.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ decides about it.
 
 In a cluster, the mailboxes can belong to several partitions, which commit separately. So a burst
 has *parts*: consecutive messages for the same partition.
+
+One `MixedSends` serves all partitions. C hands the first unusual message to Python, so C has no
+rule that Python lacks.
 """
 
 from __future__ import annotations

@@ -10,7 +10,20 @@ number of objects that it examines. So a server has two kinds:
   passed, but only if there is a sign of much garbage, and its pause is worth the memory.
   Near the memory limit of the process, any pause is.
 
-docs/design/core.md#garbage-collection has the reasons, and the differences between Python versions.
+A young collection examines about 16,000 objects at most. Survivors are frozen after each collection
+of generation 1 or 2. That works with the three generations of Python 3.11 to 3.13 and from 3.14.5,
+and with the incremental collector of 3.14.0 to 3.14.4, whose increments are generation 1, and which
+never collects generation 2 by itself.
+
+Garbage never shrinks by itself, so the smallest size in a period of ten minutes is its upper bound,
+and a shorter burst causes no collection. That size is compared with the size after the last full
+collection, or at first with that ten minutes after the start.
+
+The memory limit is that of the cgroup, v1 or v2, or else the memory of the machine. Data that
+really fills it causes about ten collections, and not one after the other. If a collection frees
+nothing, memory that shrinks and returns to the same size causes no further one for ten minutes.
+
+docs/design/core.md#garbage-collection has the permitted pauses, and the limits.
 """
 
 from __future__ import annotations
