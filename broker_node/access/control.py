@@ -6,6 +6,10 @@ of the document applies at once. With OAuth, there always is a document, which i
 valid access token permits nothing without a grant.
 
 A client with the owner token of a mailbox needs no grant for this mailbox; see `Grants.decide`.
+
+A user without a `user` line has no permissions. Users of OAuth have no line either, so stored
+authors with one carry the group `$document`, which no grant can name. An older author without it
+counts as removed only on a broker without OAuth.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Admits clients with the operator key (mq9/access/operator_key.py), and revokes replaced keys."""
+"""Admits clients with the operator key (mq9/access/operator_key.py), and revokes replaced keys.
+
+While a client may be using the key, the broker reads its file at each tick, and disconnects the
+clients whose key is gone, as after the removal of an API key. Such connections never move to
+another broker, which would not notice the deletion. If the file cannot be read for another reason
+than its absence, they stay.
+"""
 
 from __future__ import annotations
 

@@ -10,6 +10,9 @@ Without them it stops, says why, and waits for their return.
 A stop is in the log, in the description of its mailbox, and in the monitoring. It is only in
 memory: after a restart, the next attempt finds it again. tests/access/test_later.py needs a
 situation for each `Activity` (docs/design/access.md#revocation).
+
+A stopped activity is checked again only when the access document changes, or a `never` line
+expires.
 """
 
 from __future__ import annotations

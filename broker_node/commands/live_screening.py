@@ -6,6 +6,8 @@ the attempt ends. A violation drops the held parts, the parts of its request, an
 continue the same match, such as the rest of a private key. Readers see them as omitted.
 
 Texts are searched as readers join them: all plain text together, and that of each label.
+
+Each built-in kind has an expression for its beginnings, so ordinary text is not delayed.
 """
 
 from __future__ import annotations

@@ -385,6 +385,8 @@ class _Download(Request):
 
     A sender outside the tenant writes the full address into its reference, so the translated
     subject has the prefix twice. If that finds nothing, the request runs again with one prefix.
+
+    Random ids rule out a wrong match.
     """
 
     __slots__ = ("names",)

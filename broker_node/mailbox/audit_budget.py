@@ -4,6 +4,9 @@ No log loses an event early while all of them fit together. Otherwise the larges
 common size (max-min fairness), so a busy mailbox cannot erase the events of quiet slots.
 
 A slot whose size is unknown counts as empty. A missing report thus never causes a deletion.
+
+Each leader reports the sizes of its logs in its status, at most once a second, so all leaders
+compute the same size.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ Each broker decides alone, from its own use and the latest reports, so a limit c
 what has not been reported yet. To keep that small, a change is reported at once if it concerns
 connections or mailboxes, or if its bytes are a noticeable part of the remaining capacity. Other
 changes wait for the next tick. See docs/design/access.md#quotas.
+
+A noticeable part is a sixteenth. When a link closes, the connections of that broker stop counting,
+and its mailboxes count until others lead them.
 """
 
 from __future__ import annotations

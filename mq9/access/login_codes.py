@@ -3,6 +3,9 @@
 A browser keeps each link in its history, so a link must be worthless after its use. An unused code
 is an empty file in the broker's data directory. The file's name is an HMAC of the code under the
 key: it reveals neither, and deleting the key also revokes the codes.
+
+A file survives a restart, and an empty one needs no free block. `POST /console/login` deletes it,
+and returns the key.
 """
 
 from __future__ import annotations

@@ -7,6 +7,10 @@ The less its shape says about a number, the more its surroundings must say:
 - Without groups, it needs the same, and 14 to 16 digits, because most 64-bit ids have 19.
   It must not be one of a list of ids.
 - After a word such as "card", it can have 12 to 19 digits, and a rare or retired prefix.
+
+With groups, a card has 14 to 19 digits. Without groups, it can also be written as
+`4111111111111111.0` or `4.111111111111111E15`. After a word, it follows within 32 characters, and
+is not called `id`.
 """
 
 from __future__ import annotations
