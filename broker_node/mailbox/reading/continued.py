@@ -10,6 +10,8 @@ The group reaches these messages ahead of its position (group.py), and then trea
 returned ones, so fair keys and key limits apply as usual. It reaches only as many as it needs soon,
 because a million tasks can continue at the same time. A crowded group still reaches the holders,
 because the messages that crowd it may be waiting for their keys.
+
+A list in memory, in place of these rows, would also not survive a restart.
 """
 
 from __future__ import annotations

@@ -15,6 +15,8 @@ it is processed.
 
 A task that asks can have a wait too. An answer ends that wait without a continuation, and without
 this module: `Tasks.add_message` submits the task, and the new state clears the wait.
+
+The pauses between probes grow to an hour.
 """
 
 from __future__ import annotations
@@ -127,6 +129,9 @@ class Waits:
 
         After an earlier completion, the other children get a short time, so that one run can take
         several results.
+
+        Each run reads all steps, so continuing once for each of 1,000 children would cost too much.
+        But one slow child must not block the work behind its siblings.
         """
         wait = task.record.wait
         if wait is None or node.state not in ENDED or node.id not in wait.children:
