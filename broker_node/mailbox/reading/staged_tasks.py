@@ -1,8 +1,16 @@
 """A shortcut for new tasks: a waiting window leases them in the commit that stores them.
 
 This saves one of the three commits of a task. It is allowed only if it cannot change the order of
-delivery: see docs/design/tasks.md#records. The window gets the tasks after the commit, as it gets
-every task. Until then, their group is ahead of `Mailbox.visible_id`.
+delivery. The window gets the tasks after the commit, as it gets every task. Until then, their group
+is ahead of `Mailbox.visible_id`.
+
+The order cannot change if the group has received everything durable, and the other messages of the
+commit are new tasks of normal priority. That excludes delays, deadlines, alternatives, sessions,
+task groups, files, fair keys, `rate_limit` and `overtake_limit`. If the lease ends before the
+commit, the message waits until it is durable. If the commit fails, the caller gets the error and
+the window stays open.
+
+See docs/design/tasks.md#records for the rejected alternatives.
 """
 
 from __future__ import annotations

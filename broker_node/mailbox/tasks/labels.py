@@ -11,6 +11,8 @@ for its own retries are not indexed.
 
 Keys contain only digests of labels and users. The functions that change rows need an atomic block.
 See docs/design/tasks.md#search.
+
+If several users share a msg_id, the lookup of a reader of the mailbox gets INVALID_REQUEST.
 """
 
 from __future__ import annotations

@@ -10,6 +10,8 @@ mailboxes pay nothing for it. An evicted task leaves a *tombstone*, so that its 
 TASK_EVICTED instead of TASK_NOT_FOUND.
 
 All changes need an atomic block. docs/design/tasks.md#eviction has the reasons.
+
+A scan builds the ledger, so old data needs no migration.
 """
 
 from __future__ import annotations

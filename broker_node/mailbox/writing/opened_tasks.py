@@ -7,6 +7,8 @@ the deduplication window, it keeps the id of the task here. Neighboring messages
     table   key                                     value
     STEP    mailbox, OPENED, msg_id // _BLOCK_IDS   `Block`
     EXPIRY  `Block.until_ms`                        none; the reclaimer calls `expire_block`
+
+These rows count towards no limit.
 """
 
 from __future__ import annotations
