@@ -2,8 +2,9 @@
 
 After such "monkey patching", the background thread stays a thread of the operating system. As a
 greenlet, it would renew no lease while the program computes, and all other greenlets would see its
-event loop as running. So both sides share only what this module provides: the locks of these
-libraries do not work between threads, and a wait for an ordinary lock would stop all greenlets.
+event loop as running, which makes Django reject their queries. So both sides share only what this
+module provides: the locks of these libraries do not work between threads, and a wait for an
+ordinary lock would stop all greenlets.
 
 A program can patch at any time, so nothing here is decided at the import.
 """

@@ -20,6 +20,8 @@ this request fails.
 
 Long polls. A request that waits at the broker occupies a place there. If its caller is cancelled,
 the client sends WAIT.END to free this place.
+
+About 1 MiB can wait in the write queue of a link, before requests stay in the outbox.
 """
 
 from __future__ import annotations

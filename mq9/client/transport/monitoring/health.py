@@ -2,6 +2,10 @@
 
 A client is connected if all of its open connections are. The listener gets an event only when the
 state or the last error changes, so an outage causes a few events, and not one for each dial.
+
+A connection move is no disconnect. The last error is why a connection ended, or why the configured
+addresses fail; an announced address never hides it. It stays after a reconnect, so that a probe
+which comes later still sees it. The other five clients follow the same rules.
 """
 
 from __future__ import annotations
