@@ -3,6 +3,9 @@
 Some load balancers send the header only together with the first bytes of the client, and a NATS
 client sends nothing before it has INFO. So the broker must speak first. It does so without a
 session: grants and quotas need the address of the client, so no session exists before the header.
+
+This INFO has the load balancer in `client_ip`. The session takes over its id and its nonce. A
+connection that stays silent for 3 s, the minimum of the specification, is closed.
 """
 
 from __future__ import annotations

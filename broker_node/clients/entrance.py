@@ -2,6 +2,10 @@
 
 A header is required from the addresses in --proxy-networks, and refused from all others, because it
 would let a client choose the address to which grants and quotas apply.
+
+After a missing or unexpected header, the broker completes the handshakes and rejects the login with
+the cause, since only then can a library show it; Kafka has no field for it. A malformed header
+closes the connection.
 """
 
 from __future__ import annotations

@@ -11,6 +11,11 @@ See docs/design/deployment.md#shutdown. A connection passes these stages:
 4. Some clients drop replies that arrive together with the end, and repeat requests that have
    succeeded: those of AMQP and Kafka, and any client whose next write fails first. After `release`,
    they read their last replies while their input is ignored. Then the close is due again.
+
+nats-py gets `-ERR 'Stale Connection'` with its last replies. That is the only error after which it
+reconnects, and it then knows of the close before the application sends again; the TCP close would
+arrive too late. After stage 4, the broker closes in 1 s, or in 0.25 s if the client sends more. The
+output for Kafka and HTTP is not held back, and they close 0.25 s after the last reply.
 """
 
 from __future__ import annotations
