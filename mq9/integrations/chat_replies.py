@@ -1,4 +1,8 @@
-"""Finds the verdict in the reply of a chat model. No IO."""
+"""Finds the verdict in the reply of a chat model. No IO.
+
+A reply can have thoughts, reasons, a code block, or a list of parts as from Mistral. Only JSON
+outside `<think>` counts.
+"""
 
 from __future__ import annotations
 

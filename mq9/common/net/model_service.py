@@ -3,6 +3,15 @@
 Calls block, and are thread-safe. No redirect is followed, because only the host that the operator
 has named may get the key. A request to a model changes nothing, so it can be repeated. Each outcome
 goes to model_health.py, which finds the cause of a failure.
+
+A URL keeps its query, and an ending `/embeddings` or `/chat/completions`. If it has Azure's
+`api-version`, and the bearer token gets 401, the key goes into the header `api-key`. A connection
+that was idle for 4 seconds is not used again, because the service may close it, or a firewall
+forget it.
+
+A broken connection and the statuses 408, 409 and 5xx get up to three attempts. After 429, or 503 as
+for a full queue of Ollama, the client retries until its timeout, and obeys `retry-after-ms` and
+`Retry-After`. `insufficient_quota` is final.
 """
 
 from __future__ import annotations
