@@ -2,6 +2,14 @@
 
 Strangers write what the model reads. So the instructions are the system message, the data is one
 JSON value in the user message, and the model gets no tools.
+
+If the probe gets the status 400, 413 or 422, requests omit `temperature`, or else
+`response_format`, or else both. If only one text gets these statuses, its last try has neither.
+
+A request times out after three timeouts of the broker plus the silence that chat_task.py permits,
+at most 30 seconds, and each further try gets three times as long. So a lost request is repeated
+soon, and a long queue in the service still drains. A timeout counts against a text only if a later
+request has overtaken it. Otherwise, it may only have waited in this queue.
 """
 
 from __future__ import annotations

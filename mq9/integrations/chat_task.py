@@ -2,6 +2,15 @@
 
 The prompts block, so each has a thread. Meanwhile, the task's own thread probes a silent service,
 and reports that it is alive. See docs/design/referees.md#busy-or-down.
+
+After a third of the timeout without any reply, the agent sends a probe beside its request, so that
+a text on which the model hangs does not look like an outage. A quick verdict costs neither a probe
+nor a report.
+
+A service with one slot answers no probe while it reads. So a guard reports progress during a
+silence of one timeout for each 1,000 characters of its piece, at most 30 seconds. It also does so
+for twice the time of the latest reply, if that took over a third of the timeout. A model that is
+always slower than the timeout thus still checks each message.
 """
 
 from __future__ import annotations
