@@ -1,6 +1,15 @@
 """Recognizes a task that keeps deferring with an error that will never run again.
 
-Its worker says so in a notice. docs/design/replay.md#kept-errors has the reasons.
+Its worker says so in a notice.
+
+Relying on the notice `kept error` works with the clients of release 0.9 too. A worker stores the
+notice once, and any number of rows can follow. So from feature level 11, the record of the task has
+the row number of the notice, until a row with the name of its call arrives. Without this number,
+the broker searches the last eight rows.
+
+A sample would miss one such task among many delayed ones. So the leader remembers up to 10,000
+tasks that have deferred with a warning, and each backlog report checks them. A new leader learns of
+a task from its sample, or at the next deferral.
 """
 
 from __future__ import annotations
