@@ -47,7 +47,10 @@ class OuterStep:
         self._failures.append(failure)
 
     def discard_for(self, failure: Exception) -> list[str]:
-        """Void the responses that can have caused the step's error, and return their positions."""
+        """Void the responses that can have caused the step's error, and return their positions.
+
+        A row with `ref` 6 records this.
+        """
         causes = chain_of(failure, with_context=False)
         if any(
             isinstance(each, RetryLater | Mq9Error) or each in self._failures for each in causes

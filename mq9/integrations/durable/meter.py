@@ -1,4 +1,8 @@
-"""Counts the model calls of one run of a task, and checks its budgets before each call."""
+"""Counts the model calls of one run of a task, and checks its budgets before each call.
+
+Before each call, the worker claims its total with TASK.USAGE, and the leader of each ancestor adds
+up the claims. Sending a total makes the request idempotent.
+"""
 
 from __future__ import annotations
 

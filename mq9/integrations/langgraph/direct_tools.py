@@ -10,6 +10,8 @@ its first retry gets the stored results. Each further failure voids those that n
 A tool may block the event loop. Its result is not stored if it has made a durable call or used a
 counter of LangGraph. Steps, interrupts and subgraphs are found by their counts, which a skipped
 tool would shift.
+
+A row with `ref` 7 lists the tools since the last question after which a node has failed by itself.
 """
 
 from __future__ import annotations

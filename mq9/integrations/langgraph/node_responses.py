@@ -3,6 +3,9 @@
 A node that raises an exception gets new responses, because it may have failed to parse one. So the
 key of a response has a *generation*: the number of such failures before its call. But a response
 that precedes a question stays, because a person has decided about it.
+
+If a failed node has responses both before and after a question, a row with `ref` 5 lists the kept
+ones.
 """
 
 from __future__ import annotations

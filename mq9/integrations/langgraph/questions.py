@@ -1,5 +1,10 @@
 """Asks the caller at the interrupts and breakpoints of a graph, and again after an unusable answer.
 
+A graph's question is named after its interrupt id, so an equal question cannot get an earlier
+answer after a retry. A `checkpoint` row with `ref` 3 records the answer's use, a refusal, and the
+number of discarded answers. Tasks from release 0.6 list their questions in the snapshot, which the
+adapter also reads.
+
 See docs/design/frameworks.md.
 """
 
