@@ -8,6 +8,8 @@ id, because clients get them as positions, and the id is a permission.
 
 The second row stays until the questions are announced (new_questions.py), or none is open any
 more. `TaskStore` writes both rows with the task.
+
+Both rows end with the last open question of the task, so a receiver that is down causes no backlog.
 """
 
 from __future__ import annotations
