@@ -7,9 +7,9 @@ valid access token permits nothing without a grant.
 
 A client with the owner token of a mailbox needs no grant for this mailbox; see `Grants.decide`.
 
-A user without a `user` line has no permissions. Users of OAuth have no line either, so stored
-authors with one carry the group `$document`, which no grant can name. An older author without it
-counts as removed only on a broker without OAuth.
+A user without a `user` line has no permissions. Users of OAuth have no line either, so a stored
+author that has a line carries the group `$document`, which no grant can name. An older author
+without it counts as removed only on a broker without OAuth.
 """
 
 from __future__ import annotations

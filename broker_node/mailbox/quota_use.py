@@ -6,8 +6,8 @@ what has not been reported yet. To keep that small, a change is reported at once
 connections or mailboxes, or if its bytes are a noticeable part of the remaining capacity. Other
 changes wait for the next tick. See docs/design/access.md#quotas.
 
-A noticeable part is a sixteenth. When a link closes, the connections of that broker stop counting,
-and its mailboxes count until others lead them.
+A change is noticeable from a sixteenth of the remaining capacity on. When a link closes, the
+connections of that broker stop counting, and its mailboxes count until others lead them.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ These fill a mailbox although no reader sees them, so each user gets only a shar
 them (`Retention.check_share`). Each user has a row in TASK_GROUP, under the empty group id, which
 changes in the commit of what it counts. See docs/design/mailboxes.md#files.
 
-MAILBOX.PURGE removes them by kind, because their ids are secret.
+MAILBOX.PURGE removes such uploads and groups by kind, because their ids are secret.
 """
 
 from __future__ import annotations

@@ -4,10 +4,8 @@ The old name can have another leader, so the broker sends AGENT.EXCLUDE there, a
 request passes the gate and reaches the audit log like any other. It is sent twice: as a check
 before the registration, and for good once the new agent can be found.
 
-1. A check comes first, so a client without the rights registers nothing.
-2. The new agent is registered, so requests always have a recipient.
-3. The old agent is excluded, with the new one as its successor. After a failure, the client's retry
-   repeats this step.
+So a client without the rights registers nothing, and requests always have a recipient. If the
+exclusion fails, the client's retry repeats it.
 """
 
 from __future__ import annotations

@@ -6,9 +6,9 @@ msgpack. An empty frame shows that the other side is alive.
 A frame is *bulk* (an ordinary batch) or *urgent* (everything else). A small urgent frame leaves at
 once. The others wait for the window (window.py), and travel in parts if they do not fit.
 
-Urgent frames get three of four parts. If a client repeats a large request, or asks again for a
-large reply, the frame that is under way gets a further id, and the receiver handles it once for
-each id.
+While both kinds wait, three of four parts belong to urgent frames. If a client repeats a large
+request, or asks again for a large reply, the frame that is under way gets a further id, and the
+receiver handles it once for each id.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ class Lane(StrEnum):
 
     The queues are separate, so that a full mailbox delays neither a cancellation nor a result.
 
-    Nor does it delay the releases that would make space in it.
+    In one queue, a full mailbox would also delay the releases that make space in it.
     """
 
     SUBTASKS = "SUBTASKS"  # new subtasks, each behind the parts of its files

@@ -2,7 +2,7 @@
 
 A signature is the HMAC-SHA256 of the id, the time and the body.
 
-This standard has libraries in many languages.
+Receivers find libraries for this standard in many languages.
 """
 
 from __future__ import annotations

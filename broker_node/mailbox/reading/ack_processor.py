@@ -15,8 +15,9 @@ With a fencing token, all messages must belong to its lease. Otherwise nothing c
 error is DELIVERY_LOST. An expired lease is accepted until the group delivers the message again. An
 attempt whose time limit has passed is not: it has already ended with the outcome `retry`.
 
-The effect decides this, and not the option, because a pause can come from the request, the message
-or the mailbox. A client may loop on a plain return, and gains nothing from an fsync.
+Whether a reply waits for the commit depends on the effect, and not on the option, because a pause
+can come from the request, the message or the mailbox. A client may loop on a plain return, and
+gains nothing from an fsync.
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ pauses are capped at those of the mailbox, and a retry gets at least one lease t
 
 The headers are read at delivery and kept in the DELIVERY row, which costs a SEND nothing.
 
-The mailbox's own timeout applies if it is shorter than a lease. A cap for groups that are not
-crowded would break applications that wait longer on purpose.
+A retry in a crowded group gets the mailbox's own timeout if that is shorter than a lease. A cap for
+groups that are not crowded would break applications that wait longer on purpose.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ returned ones, so fair keys and key limits apply as usual. It reaches only as ma
 because a million tasks can continue at the same time. A crowded group still reaches the holders,
 because the messages that crowd it may be waiting for their keys.
 
-A list in memory, in place of these rows, would also not survive a restart.
+The queues are rows, because a list in memory would be too large, and not survive a restart.
 """
 
 from __future__ import annotations

@@ -325,8 +325,8 @@ class Fetcher:
         This shortcut saves reading the message back from the store. If it cannot serve every group,
         `wake` serves the rest in the usual way.
 
-        Everything else takes the path of a waiting FETCH, so limits, grants and auditing need no
-        second implementation.
+        That is the path of a waiting FETCH, so limits, grants and auditing need no second
+        implementation.
         """
         # The usual case of one waiting request needs none of the sets below.
         if len(mailbox.waiters.long_polls) == 1 and not mailbox.waiters.has_subscribers:

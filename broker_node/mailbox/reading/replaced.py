@@ -4,9 +4,9 @@ The replaced message is deleted as usual, so readers and other groups get only t
 group whose worker has the old message keeps the delivery until this attempt ends, together with
 its place under `key_limit` and its file. There is no further attempt.
 
-So no worker sees an old value after a new one. The attempt continues even across a failover, and
-gets no dead letter. It loses its file only if it began during the replacing commit. Keeping the old
-message would force every reader to hide it.
+The deletion ensures that no worker sees an old value after a new one. The attempt continues even
+across a failover, and gets no dead letter. It loses its file only if it began during the replacing
+commit. Keeping the old message would force every reader to hide it.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ be offline for days.
 An empty or missing dead-letter mailbox is also read only when it changes. A round reads all
 mailboxes after a start or a change of the served slots, and if the watchlist would have more than
 10,000, or more than half of the rows. The search for almost full mailboxes visits only those above
-81% of a limit, unless a quota is almost used up. Counters would also need a recount after each
+81% of a limit, unless a quota is almost used up. Unlike counters, rounds need no recount after a
 failover.
 """
 

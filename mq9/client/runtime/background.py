@@ -15,9 +15,9 @@ again when the child uses it.
     run_on   awaits a coroutine on another loop
     Signal   is an event that any thread can set
 
-The thread has a second connection, which opens on first use. A single connection on this thread
-would add two thread switches per request, which made requests about eight times slower on a busy
-machine. Consumers lose nothing, because a whole FETCH crosses threads at once.
+A client has a second connection on this thread, which opens on first use. A single connection on
+this thread would add two thread switches per request, which made requests about eight times slower
+on a busy machine. Consumers lose nothing, because a whole FETCH crosses threads at once.
 """
 
 from __future__ import annotations

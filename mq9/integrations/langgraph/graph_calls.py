@@ -3,8 +3,9 @@
 Each call has its own, so that it never returns the state of another input. Only the repetition of
 a failed call continues that call, because its finished nodes must not run again.
 
-Otherwise a backup graph and the first one would continue each other's state. A repetition keeps the
-thread of the failed call and also reads its checkpoints, so that a retry loop does not pay twice.
+With shared checkpoints, a backup graph and the first one would continue each other's state. A
+repetition keeps the thread of the failed call and also reads its checkpoints, so that a retry loop
+does not pay twice.
 """
 
 from __future__ import annotations

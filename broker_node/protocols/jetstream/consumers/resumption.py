@@ -9,7 +9,8 @@ earlier:
 - A bucket skips the sequences below `restore.floor`. A watch from that gap gets all keys again,
   because the restore has changed some of them.
 
-This prefers duplicates to losses. A late ACK for a lost message is recognized by its timestamp.
+Beginning earlier prefers duplicates to losses. A late ACK for a lost message is recognized by its
+timestamp.
 
 See docs/design/storage.md#backups.
 """
