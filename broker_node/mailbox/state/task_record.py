@@ -1,4 +1,10 @@
-"""The record of a task with all its transitions."""
+"""The record of a task, with all its transitions. No IO.
+
+Many features change a task: retries, waits, questions, subtasks, routing. If each assigned the
+fields itself, nobody could tell which combinations occur. So a feature calls a *transition*, a
+method of `TaskRecord` that leads from one valid combination to another, and then stages the task in
+tasks/task_store.py. Only that module also assigns fields: those that describe the rows it writes.
+"""
 
 from __future__ import annotations
 
@@ -223,7 +229,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     Stored as a msgpack array: append fields with defaults. The order of the fields is therefore
     that of their history, while the methods are grouped by topic.
 
-    A task is in one of these phases. tasks.py lists what leads from one to another.
+    A task is in one of these phases. tasks/tasks.py lists what leads from one to another.
 
         phase       state          marked by                    current message
         delayed     submitted      `delayed_ms`                 none yet
@@ -255,95 +261,116 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
 
     A transition changes only the memory. Its caller stages the task in the same atomic block.
     For a time, an id or an address, 0 or an empty value means "none".
+
+    The comment of each field begins with its *owner*: the file in tasks/ that decides what the
+    field means, and that a change of its rules belongs in. Others may read the field, and a
+    transition for an event or a retry may reset it.
     """
 
-    state: TaskState
-    created_ms: int
-    generation: int  # The number of the latest event.
-    opening: TaskOpening
-    deadline_ms: int = 0  # The task fails if it is still open at this time.
-    updated_ms: int = 0  # The time of the latest event.
-    start_by_ms: int = 0  # When rerouting.py checks whether another agent gets the task.
-    attempt: int = 0  # How often a worker has fetched a message of the task.
-    reason: str = ""
-    group: str | None = None  # The consumer group that processes the task, from its first fetch.
-    messages: list[tuple[int, int]] = []  # The tier and id of each unprocessed message.
-    processed: int = 0  # How many messages a worker has processed.
-    is_rejected: bool = False  # The agent here has rejected the task, and another one may get it.
-    size: int = 0  # The bytes of the record, the events, the result, the snapshot and the output.
-    result_size: int = 0  # The bytes of the result, before it is packed.
-    snapshot_size: int = 0
-    due_ms: int = 0  # The time in the EXPIRY row.
-    moved_to: bytes = b""  # The mailbox in which the task continues.
-    task_group: bytes = b""  # See task_groups.py.
-    index: int = 0  # The position in the task group.
-    delay_id: int = 0  # The id of the first message in the delay queue.
-    delayed_ms: int = 0  # When this message is due; 0 once it has left the delay queue.
-    # The size of the object to which the result refers; None if the result is no reference.
+    state: TaskState  # task_store.py: the state in the latest event.
+    created_ms: int  # tasks.py: when the task was opened.
+    generation: int  # task_store.py: the number of the latest event.
+    opening: TaskOpening  # tasks.py: what the first message has said about the task.
+    deadline_ms: int = 0  # tasks.py: the task fails if it is still open at this time.
+    updated_ms: int = 0  # task_store.py: the time of the latest event.
+    start_by_ms: int = 0  # rerouting.py: when it checks whether another agent gets the task.
+    attempt: int = 0  # tasks.py: how often a worker has fetched a message of the task.
+    reason: str = ""  # task_store.py: the reason in the latest event.
+    group: str | None = None  # tasks.py: the consumer group that has fetched the task.
+    messages: list[tuple[int, int]] = []  # tasks.py: the tier and id of each unprocessed message.
+    processed: int = 0  # tasks.py: how many messages a worker has processed.
+    # rerouting.py: the agent here has rejected the task, and another one may get it.
+    is_rejected: bool = False
+    # task_store.py: the bytes of the record, the events, the result, the snapshot and the output.
+    size: int = 0
+    result_size: int = 0  # task_store.py: the bytes of the result, before it is packed.
+    snapshot_size: int = 0  # task_store.py: the bytes of the snapshot.
+    due_ms: int = 0  # task_store.py: the time in the EXPIRY row.
+    moved_to: bytes = b""  # references.py: the mailbox in which the task continues.
+    task_group: bytes = b""  # task_groups.py: the id of the task group.
+    index: int = 0  # task_groups.py: the position in the task group.
+    delay_id: int = 0  # tasks.py: the id of the first message in the delay queue.
+    delayed_ms: int = 0  # tasks.py: when this message is due; 0 once it has left the delay queue.
+    # task_store.py: the size of the object to which the result refers; None if the result is no
+    # reference.
     object_bytes: int | None = None
-    kept_id: int = 0  # The first message, if its object must stay until the task ends.
-    # The tier and id of the first message, if the task has continued after it.
+    kept_id: int = 0  # tasks.py: the first message, if its object must stay until the task ends.
+    # tasks.py: the tier and id of the first message, if the task has continued after it.
     first: tuple[int, int] | None = None
-    # The options of this message, which a client can delete. They are set with `first`, except
-    # by an earlier release.
+    # tasks.py: the options of this message, which a client can delete. They are set with `first`,
+    # except by an earlier release.
     options: TaskOptions | None = None
-    has_snapshot_object: bool = False  # The snapshot is a reference to an object.
-    question: int = 0  # The number that the open question has in the task group.
-    input: tuple[int, int] | None = None  # The first message, once it is processed.
-    attempts: tuple[Attempt, ...] = ()  # The latest attempts, the oldest first.
-    files: dict[int, int] | None = None  # The number of links of each kind: see `set_files`.
-    ask: Ask | None = None  # The form of the open question.
-    letter: Letter | None = None  # The place of the dead letter.
-    rerun_id: int = 0  # The message with which the task has last started again.
-    family: Family | None = None
-    cancel_after: int | None = None  # The children after this node must still be canceled.
-    # The next background step: a check of the parent or of a reference, a cancellation of
-    # children, or an erasure. An ended task does not expire before this time.
+    has_snapshot_object: bool = False  # task_store.py: the snapshot is a reference to an object.
+    question: int = 0  # task_groups.py: the number that the open question has in the task group.
+    input: tuple[int, int] | None = None  # tasks.py: the first message, once it is processed.
+    attempts: tuple[Attempt, ...] = ()  # tasks.py: the latest attempts, the oldest first.
+    # task_store.py: the number of links of each kind: see `TaskStore.set_files`.
+    files: dict[int, int] | None = None
+    ask: Ask | None = None  # task_store.py: the form of the open question, from its event.
+    letter: Letter | None = None  # reruns.py: the place of the dead letter.
+    rerun_id: int = 0  # reruns.py: the message with which the task has last started again.
+    family: Family | None = None  # subtasks.py: only with children or questions.
+    # subtasks.py: the children after this node must still be canceled.
+    cancel_after: int | None = None
+    # subtasks.py: the next background step: a check of the parent, or a cancellation of children.
+    # references.py, erasure.py and packer.py plan their steps here too. An ended task does not
+    # expire before this time.
     check_ms: int = 0
-    dismissal: str = ""  # Why an ancestor wants the task to be canceled.
-    is_released: bool = False  # The parent does not need the task any more.
-    output_size: int = 0
-    extra_size: int = 0  # The bytes of the labels, and of the rows from `put_row`.
-    log: StepLog | None = None
-    wait: Wait | None = None
-    continued: tuple[int, int] | None = None  # The message that goes before new tasks.
-    cleanup: bytes = b""  # The id of the clean-up task of this task.
-    cleanup_of: bytes = b""  # The id of the task that this one cleans up.
-    not_before_ms: int = 0  # No worker gets this clean-up task earlier.
-    overdraft_bytes: int = 0  # What the task has stored since the shared overdraft was used up.
-    read_ms: int = 0  # When a caller first got the result.
-    entry: Entry | None = None  # The entry in the ledger of the mailbox.
-    has_lost_output: bool = False  # The output was evicted.
-    # The first attempt or the round began after release 0.6: docs/design/replay.md#recovery.
+    dismissal: str = ""  # subtasks.py: why an ancestor wants the task to be canceled.
+    is_released: bool = False  # subtasks.py: the parent does not need the task any more.
+    output_size: int = 0  # task_store.py: the bytes of the stored live output.
+    extra_size: int = 0  # task_store.py: the bytes of the labels, and of the rows from `put_row`.
+    log: StepLog | None = None  # step_log.py: only with steps, signals or waits.
+    wait: Wait | None = None  # waits.py: what the task waits for.
+    # task_store.py: the message that goes before new tasks.
+    continued: tuple[int, int] | None = None
+    cleanup: bytes = b""  # cleanups.py: the id of the clean-up task of this task.
+    cleanup_of: bytes = b""  # cleanups.py: the id of the task that this one cleans up.
+    not_before_ms: int = 0  # cleanups.py: no worker gets this clean-up task earlier.
+    # overdraft.py: what the task has stored since the shared overdraft was used up.
+    overdraft_bytes: int = 0
+    read_ms: int = 0  # task_store.py: when a caller first got the result.
+    entry: Entry | None = None  # ranking.py: the entry in the ledger of the mailbox.
+    has_lost_output: bool = False  # task_store.py: the output was evicted.
+    # tasks.py: the first attempt or the round began after release 0.6:
+    # docs/design/replay.md#recovery.
     has_new_keys: bool = False
-    # The attempts that were retried. `attempt` also counts the runs after a wait or a hand-over.
+    # tasks.py: the attempts that were retried. `attempt` also counts the runs after a wait or a
+    # hand-over.
     failed_attempts: int = 0
-    pause: Pause | None = None
+    pause: Pause | None = None  # versions.py: why a worker could not replay the task.
+    # keyed_questions.py: a question that stays open across runs.
     keyed_question: KeyedQuestion | None = None
-    labels: Labels | None = None
-    # The steps that the worker of the latest attempt has announced, and not yet stored.
+    labels: Labels | None = None  # labels.py: the values by which the task is indexed.
+    # tasks.py: the steps that the worker of the latest attempt has announced, and not yet stored.
     running: tuple[str, ...] = ()
-    backoff_ms: int = 0  # When the latest pause between two tries of a step ends.
-    held_key: tuple[str, bytes] | None = None  # A consumer group and a digest: see key_holds.py.
-    # The task is being deleted, and its descendants after this node do not know that yet.
+    backoff_ms: int = 0  # key_holds.py: when the latest pause between two tries of a step ends.
+    # key_holds.py: the consumer group and the digest of the fair key whose place the task keeps.
+    held_key: tuple[str, bytes] | None = None
+    # erasure.py: the task is being deleted; its descendants after this node do not know that yet.
     erase_after: int | None = None
-    earlier_cleanups: tuple[bytes, ...] = ()  # The clean-up tasks from before its retries.
-    # The parent has sent the input again, and no event names that message.
+    # cleanups.py: the clean-up tasks from before its retries.
+    earlier_cleanups: tuple[bytes, ...] = ()
+    # tasks.py: the parent has sent the input again, and no event names that message.
     has_spare_input: bool = False
-    pack_after: int | None = None  # The steps after this number must still be packed (packer.py).
-    absent_since_ms: int = 0  # Since when the agent of a queued, routed task is unavailable.
-    is_agent_gone: bool = False  # This agent has been absent for so long that the task may move.
-    followed: MemberState | None = None  # For a reference in a task group: see references.py.
-    quarantine: bytes = b""  # The mailbox in which the input waits for a review.
-    answers: int = 0  # The number of the latest ANSWER row.
-    # By their ids, the records for queued messages that have come without an open question. Such a
-    # message answers the next question, unless that has approvers.
+    pack_after: int | None = None  # packer.py: the steps after this number must still be packed.
+    # rerouting.py: since when the agent of a queued, routed task is unavailable.
+    absent_since_ms: int = 0
+    # rerouting.py: this agent has been absent for so long that the task may move.
+    is_agent_gone: bool = False
+    # references.py: for a reference in a task group, the state at the next agent.
+    followed: MemberState | None = None
+    quarantine: bytes = b""  # reviews.py: the mailbox in which the input waits for a review.
+    answers: int = 0  # answer_log.py: the number of the latest ANSWER row.
+    # tasks.py: by their ids, the records for queued messages that have come without an open
+    # question. Such a message answers the next question, unless that has approvers.
     early_messages: dict[int, AnswerRecord] | None = None
-    early_answer_id: int = 0  # The latest of these messages that has become an answer.
-    last_answer: AnswerRecord | None = None  # The ancestors get it with each report.
-    descendant_answers: int = 0  # The number of the latest DESCENDANT_ANSWER row.
-    is_in_question_index: bool = False
-    indexed_question: int = 0  # The number of the latest question that this index has seen.
+    early_answer_id: int = 0  # tasks.py: the latest of these messages that has become an answer.
+    last_answer: AnswerRecord | None = None  # answer_log.py: the ancestors get it with each report.
+    descendant_answers: int = 0  # answer_log.py: the number of the latest DESCENDANT_ANSWER row.
+    is_in_question_index: bool = False  # task_store.py: see question_index.py.
+    # task_store.py: the number of the latest question that this index has seen.
+    indexed_question: int = 0
 
     # --- Transitions: events ----------------------------------------------------------------------
 

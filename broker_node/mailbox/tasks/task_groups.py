@@ -1,21 +1,33 @@
-"""Task groups: tasks of one mailbox with one status and one cancellation.
+"""Task groups: many tasks of one mailbox that a caller awaits or cancels as a whole.
+
+A caller, the *coordinator*, declares how many tasks it will send, sends each *member* with its
+index, and then waits for their ends. It would wait for ever if the group missed an end, or if a
+result expired before the slowest member has finished. A task group is not a consumer group.
+
+So a group lives in the mailbox of its members. Its counters change in the same commit as the member
+that causes the change, and are therefore exact after any crash. Members do not expire on their own:
+the group deletes them when it expires, which it does only while none of them is open. Only a full
+mailbox can evict one earlier (eviction.py).
+
+Readers page through the ends and the open questions of a group by their numbers, so these numbers
+only grow. If an ended member is retried, its END row stays, and becomes *void*: the MEMBER row says
+before which number its ends no longer count, and readers skip them.
+
+A group can be too large to cancel or delete in one commit. So a cancellation first marks the record
+of the group, and the reclaimer then works through the members one page at a time. The record has
+the `position` of the next page, so the work continues after a restart. No member starts in the
+meantime, because a FETCH checks the mark before it gives one to a worker (`stop_if_canceled`). A
+deletion works in the same way, and its mark hides the group from clients.
 
     TASK_GROUP  mailbox, group, RECORD                GroupRecord
                 mailbox, group, MEMBER, index         Member
-                mailbox, group, END, n                End: the one after n others
+                mailbox, group, END, n                End: the n-th one, from 0
                 mailbox, group, QUESTION, n           Question: the n-th one, while it is open
                 mailbox, group, SUBTASK_QUESTION, n   the same for a descendant of a member
                 mailbox, digest, NAME                 the group with this idempotency id
-    EXPIRY      the next step of a cancellation or a deletion
+    EXPIRY      when the group expires, or the next page is due
 
-A task and the counters of its group change in the same commit, so the counters are always exact.
-The tasks expire with their group, so that a fan-in never misses a result.
-
-The numbers of ends and questions are the cursors of readers, so they only grow. A task that runs
-again therefore has several END rows, and its MEMBER row says which of them are void.
-
-Each fetch checks the record for the mark of a cancellation. The reclaimer then cancels, and later
-deletes, the members in steps, from the stored `position` on. See docs/design/tasks.md#task-groups.
+docs/design/tasks.md#task-groups has the alternatives.
 """
 
 from __future__ import annotations
@@ -50,8 +62,8 @@ _RECORD_BYTES: Final = 512  # The estimated size of the rows of an empty group.
 _MEMBER_BYTES: Final = 160  # The estimated size of the MEMBER and END rows of a task.
 _END_BYTES: Final = 80  # The estimated size of a further END row.
 _ROWS_PER_TASK: Final = 4  # The work for one member, as the reclaimer counts it.
-# So many changes delay other requests for some milliseconds.
-_STEP_TASKS: Final = internal_bound("reply.task_group_step", 100)
+# The members in one page. Changing this many delays other requests for some milliseconds.
+_PAGE_TASKS: Final = internal_bound("reply.task_group_step", 100)
 
 
 class GroupRecord(msgspec.Struct, array_like=True):
@@ -60,15 +72,15 @@ class GroupRecord(msgspec.Struct, array_like=True):
     count: int  # The number of tasks that the coordinator has declared.
     name: bytes  # The digest in the key of the NAME row; empty if there is none.
     states: dict[TaskState, int] = {}  # The number of tasks in each state that has any.
-    sent: int = 0
-    ends: int = 0  # The number of tasks that have ended.
+    sent: int = 0  # The number of members so far.
+    ends: int = 0  # The number of members that have ended, and were not retried since.
     is_canceled: bool = False
     reason: str = ""  # The reason of the cancellation.
     is_expired: bool = False  # Clients do not find the group, and its rows are being deleted.
-    position: int = 0  # The index at which the next step of a cancellation or deletion begins.
+    position: int = 0  # The index at which the next page of a cancellation or deletion begins.
     due_ms: int = 0  # The time in the EXPIRY row; 0 if there is none.
     questions: int = 0  # The number of the latest question.
-    # Tasks from this index on can have a question without a row, from an earlier release.
+    # Members from this index on may lack their QUESTION row: see `list_older_questions`.
     listed: int = 0
     # The account that has created the group. While the group is empty, it counts in unused.py.
     account: str | None = None
@@ -81,12 +93,12 @@ class GroupRecord(msgspec.Struct, array_like=True):
 
     @property
     def end_rows(self) -> int:
-        """The position of the next end."""
+        """The number of END rows, including void ones. The next end gets this number."""
         return self.ends + self.reruns
 
     @property
     def has_ended(self) -> bool:
-        """Whether no more tasks will end."""
+        """Whether no member is open, and no further one can be sent."""
         return self.ends == self.sent and (self.is_canceled or self.sent == self.count)
 
 
@@ -125,7 +137,8 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 def watch_key(group: bytes) -> bytes:
     """Return the name under which requests wait for a group, in place of a task id.
 
-    It cannot be the id of a task, because no subject contains a space.
+    Requests for groups and for tasks wait in one table (task_watches.py). The names cannot collide,
+    because a task id is part of a subject, and so has no space.
     """
     return b" " + group
 
@@ -140,9 +153,10 @@ class TaskGroups:
         transfers: Transfers,
         notify: Callable[[Mailbox, bytes], None],
     ) -> None:
-        """`notify` is called with the `watch_key` of a group that has durable news.
+        """`notify` wakes the requests that wait for a group, and gets its `watch_key`.
 
-        News are a question, the end of a task, or the end of the group.
+        It is called after the commit of *news*: a question, the end of a member, a cancellation or
+        a deletion.
         """
         self._writer = writer
         self._clock = writer.mailboxes.clock
@@ -153,7 +167,7 @@ class TaskGroups:
     # --- Reading ----------------------------------------------------------------------------------
 
     def find(self, mailbox: Mailbox, group: bytes) -> GroupRecord | None:
-        """Return the group with its latest changes, also if they are not durable."""
+        """Return the group with its staged changes, or None if it is missing or has expired."""
         record = _read_record(mailbox, group) if is_task_id(group) else None
         return None if record is None or record.is_expired else record
 
@@ -166,7 +180,10 @@ class TaskGroups:
 
     @staticmethod
     def is_durable(mailbox: Mailbox, group: bytes) -> bool:
-        """Whether all changes of the group are durable."""
+        """Whether the group has no staged change, so that a reply may show its record.
+
+        Each change of a group also stages its record, so one key is enough to check.
+        """
         return not is_staged(
             mailbox, Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.RECORD)
         )
@@ -183,7 +200,10 @@ class TaskGroups:
 
     @staticmethod
     def is_void(mailbox: Mailbox, group: bytes, end: End, position: int) -> bool:
-        """Whether a durable retry has followed this end."""
+        """Whether the member was retried after this end, so that a reader must skip the end.
+
+        `position` is the number of the END row. Only a durable retry counts.
+        """
         key = task_key(mailbox.id, group, TaskGroupRow.MEMBER, end.index)
         row = mailbox.backend.store.get(Table.TASK_GROUP, key)
         return (
@@ -206,9 +226,10 @@ class TaskGroups:
         ]
 
     def find_member(self, mailbox: Mailbox, group: bytes, index: int) -> Member | None:
-        """Return the task with this index, or None if it was not sent yet.
+        """Return the member with this index, or None if it was not sent yet.
 
-        Raises an error if the group is canceled, or has no such index.
+        A SEND asks first, because the index is its idempotency key. Raises an error if the group is
+        canceled, or has no such index.
         """
         record = self.get(mailbox, group)
         if record.is_canceled:
@@ -224,7 +245,10 @@ class TaskGroups:
         return None if row is None else _members.decode(verified_payload(key, row))
 
     def _record_of(self, mailbox: Mailbox, task: Task) -> GroupRecord | None:
-        """Return the group of a task. If it is gone or corrupt, the task continues without it."""
+        """Return the group of a member. If the group is gone, the task leaves it and continues.
+
+        A corrupt record counts as gone, unless another broker has it intact and will take over.
+        """
         try:
             record = self.find(mailbox, task.record.task_group)
         except StorageError as failure:
@@ -241,9 +265,10 @@ class TaskGroups:
     def create(
         self, mailbox: Mailbox, request_id: bytes, count: int, account: str
     ) -> tuple[bytes, bool]:
-        """Stage a new group, unless one has this idempotency id.
+        """Stage a new group for `count` tasks. Return its id, and whether it has existed before.
 
-        Returns the id of the group, and whether the group has existed before.
+        A coordinator that has lost the reply repeats its request. With the same `request_id`, it
+        gets the same group.
         """
         name = blake2b(request_id, digest_size=16).hexdigest().encode() if request_id else b""
         name_key = task_key(mailbox.id, name, TaskGroupRow.NAME)
@@ -271,36 +296,43 @@ class TaskGroups:
     def remove_idle(
         self, mailbox: Mailbox, group: bytes, account: str | None, *, with_tasks: bool
     ) -> bool:
-        """Let an empty group expire now, in an atomic block, and return whether it does.
+        """Begin to delete a group without members, and return whether it qualifies.
 
-        `with_tasks` also accepts a group whose tasks have all ended. With an `account`, only a
-        group of this account expires.
+        MAILBOX.PURGE calls this, in an atomic block. `with_tasks` also accepts a group whose
+        members have all ended. With an `account`, only a group of this account qualifies.
         """
         record = self.find(mailbox, group) if self.is_durable(mailbox, group) else None
-        if record is None or account not in (None, record.account):
+        if record is None:
             return False
+        is_of_other_account = account not in (None, record.account)
         removable_tasks = record.ends if with_tasks else 0
-        if record.sent > removable_tasks:
+        if is_of_other_account or record.sent > removable_tasks:
             return False
         self._put(mailbox, group, record, {}, 0)
         self._delete_next(mailbox, group, record, self._clock.wall_ms())
         return True
 
     def add(self, mailbox: Mailbox, group: bytes, index: int, member: Member) -> None:
-        """Stage the place of a new task, in the atomic block of its first event."""
+        """Stage the MEMBER row of a new task, in the atomic block of its first event.
+
+        That event then counts the task: see `on_state`.
+        """
         key = task_key(mailbox.id, group, TaskGroupRow.MEMBER, index)
         mailbox.resize(_MEMBER_BYTES)
         stage_rows(mailbox, {(Table.TASK_GROUP, key): with_checksum(key, _encode(member))})
 
     def cancel(self, mailbox: Mailbox, group: bytes, reason: str, done: Done) -> None:
-        """Cancel the open tasks of a group: the first ones at once, the others in `on_due`."""
+        """Mark a group as canceled, and call `done` when that is durable.
+
+        The first page of members is canceled in the same commit, and the others in `on_due`.
+        """
         record = self.get(mailbox, group)
         with mailbox.backend.commit.atomic():
             if not (record.is_canceled or record.has_ended):
                 record.is_canceled, record.reason = True, reason
                 self._stage(mailbox, group, record, {})
                 mailbox.backend.commit.then(self._on_news, mailbox, group)
-                for _, member in self._next_members(mailbox, group, 0, _STEP_TASKS):
+                for _, member in self._next_members(mailbox, group, 0, _PAGE_TASKS):
                     self._cancel_member(mailbox, member, reason)
             mailbox.backend.commit.then(done)
 
@@ -308,12 +340,14 @@ class TaskGroups:
 
     @property
     def _lists_questions(self) -> bool:
+        """Whether all brokers know QUESTION rows. During an upgrade, some may not."""
         return self._writer.mailboxes.owner.feature_level >= GROUP_QUESTIONS
 
     def _question_rows(self, mailbox: Mailbox, record: GroupRecord, task: Task) -> Rows:
-        """Return the rows that close the listed question of a task, and list its new one.
+        """Return the row changes that make the group's list match a member's new state.
 
-        The end of the task also closes the questions of its descendants.
+        The earlier question of the member leaves the list, and a new one gets the next number. The
+        end of the member also closes the questions of its descendants.
         """
         rows: Rows = {}
         group = task.record.task_group
@@ -340,20 +374,18 @@ class TaskGroups:
     def on_subtask_question(
         self, mailbox: Mailbox, task: Task, node: int, *, is_open: bool
     ) -> None:
-        """Close the listed question of a descendant, and list a new one if `is_open`.
+        """Update the group's list when a descendant of a member asks, or stops asking.
 
-        The caller then stages the task.
+        `node` names the descendant (tree.py). Its earlier question leaves the list, and with
+        `is_open` a new one gets the next number. The caller then stages the member.
         """
         family, group = task.record.family, task.record.task_group
         assert family is not None
         if node in family.listed:
             closed = _subtask_question_row(mailbox, task, family.listed.pop(node))
             stage_rows(mailbox, {closed: None})
-        if (
-            not is_open
-            or task.record.has_ended
-            or self._writer.mailboxes.owner.feature_level < STEPS
-        ):
+        has_new_question = is_open and not task.record.has_ended
+        if not has_new_question or self._writer.mailboxes.owner.feature_level < STEPS:
             return
         record = self._record_of(mailbox, task)
         if record is None:
@@ -368,14 +400,18 @@ class TaskGroups:
         mailbox.backend.commit.then(self._on_news, mailbox, group)
 
     def list_older_questions(self, mailbox: Mailbox, group: bytes) -> None:
-        """List the open questions of the next tasks of a group from an earlier release.
+        """Add the missing QUESTION rows for the next page of members.
 
-        Each step uses up a question number, even if it finds nothing, so that its reader continues.
+        An earlier release wrote no such rows, so each request for the questions of its groups adds
+        some. Each page uses up a question number, even if it has no question: the reader then sees
+        progress, and asks again.
         """
         record = self.get(mailbox, group)
-        if record.listed >= record.count or ASKING.isdisjoint(record.states):
+        is_all_listed = record.listed >= record.count
+        is_nobody_asking = ASKING.isdisjoint(record.states)
+        if is_all_listed or is_nobody_asking:
             return
-        members = list(self._next_members(mailbox, group, record.listed, _STEP_TASKS))
+        members = list(self._next_members(mailbox, group, record.listed, _PAGE_TASKS))
         tasks = filter(None, [self._task_of(mailbox, member) for _, member in members])
         unlisted = [
             task for task in tasks if task.record.state in ASKING and not task.record.question
@@ -394,9 +430,9 @@ class TaskGroups:
     # --- Events of tasks --------------------------------------------------------------------------
 
     def on_state(self, mailbox: Mailbox, task: Task, previous: TaskState | None) -> None:
-        """Count the new state or question of a member, in an atomic block.
+        """Count the new state or question of a member, in the atomic block of its event.
 
-        `previous` is None for a new task.
+        `previous` is the state that the group has counted so far, or None for a new member.
         """
         record, group = self._record_of(mailbox, task), task.record.task_group
         state = task.record.member_state.state
@@ -411,7 +447,8 @@ class TaskGroups:
             del record.states[previous]
         record.states[state] = record.states.get(state, 0) + 1
         rows = self._question_rows(mailbox, record, task)
-        if previous in ENDED:
+        is_retried = previous in ENDED
+        if is_retried:
             rows |= self._void_end(mailbox, record, task)
         if state in ENDED:
             key = task_key(mailbox.id, group, TaskGroupRow.END, record.end_rows)
@@ -420,13 +457,14 @@ class TaskGroups:
             )
             record.ends += 1
         self._stage(mailbox, group, record, rows)
-        if state in ENDED or task.record.question:
+        is_news = state in ENDED or task.record.question
+        if is_news:
             mailbox.backend.commit.then(self._on_news, mailbox, group)
 
     def check_rerun(self, mailbox: Mailbox, task: Task) -> Member:
-        """Return the MEMBER row of a task that is about to run again, or raise why it may not.
+        """Return the MEMBER row of a task that is about to be retried, or raise why it may not.
 
-        The errors do not name the group, whose id is a secret.
+        The errors do not name the group, because its id is a secret.
         """
         record = self.find(mailbox, task.record.task_group)
         if record is None or record.is_canceled:
@@ -440,7 +478,10 @@ class TaskGroups:
         return member
 
     def _void_end(self, mailbox: Mailbox, record: GroupRecord, task: Task) -> Rows:
-        """Make the end of a retried task void. Its END row stays, as readers count positions."""
+        """Count a retried member as open again, and return its new MEMBER row.
+
+        Its END row stays, because removing it would shift the positions that readers hold.
+        """
         member = msgspec.structs.replace(
             self.check_rerun(mailbox, task), void_before=record.end_rows
         )
@@ -451,28 +492,36 @@ class TaskGroups:
         return {(Table.TASK_GROUP, key): with_checksum(key, _encode(member))}
 
     def on_evicted(self, mailbox: Mailbox, task: Task) -> None:
-        """Count an evicted member, in an atomic block."""
+        """Count a member that was deleted early because its mailbox needs space.
+
+        Its MEMBER row stays, so that a repeated SEND does not run the task again. The caller has an
+        atomic block.
+        """
         if (record := self._record_of(mailbox, task)) is not None:
             record.evicted += 1
             mailbox.resize(-_MEMBER_BYTES)
             self._reschedule(mailbox, task, record)
 
     def reschedule(self, mailbox: Mailbox, task: Task) -> None:
-        """Apply a new `task_keep` to the group of a task, in an atomic block.
+        """Move the expiry of a member's group after the mailbox's `task_keep` has changed.
 
-        Call this for the latest task first: a record of release 0.6 takes its time from that task.
+        The caller has an atomic block, and passes the most recently changed member first. Release
+        0.6 did not store when a group last changed, so its record takes the time of that member.
         """
         if (record := self.find(mailbox, task.record.task_group)) is not None:
             record.changed_ms = record.changed_ms or task.record.updated_ms
             self._reschedule(mailbox, task, record)
 
     def _reschedule(self, mailbox: Mailbox, task: Task, record: GroupRecord) -> None:
-        is_idle = record.changed_ms and record.ends == record.sent
-        due_ms = _expiry_ms(mailbox, record) if is_idle else record.due_ms
+        awaits_expiry = record.changed_ms and record.ends == record.sent
+        due_ms = _expiry_ms(mailbox, record) if awaits_expiry else record.due_ms
         self._put(mailbox, task.record.task_group, record, {}, due_ms)
 
     def stop_if_canceled(self, mailbox: Mailbox, task: Task) -> None:
-        """Cancel a member before a worker gets it, if the cancellation has not reached it yet."""
+        """Cancel a member that a worker is about to get, if its group is canceled.
+
+        The reclaimer may not have reached the page of this member yet.
+        """
         record = None if task.record.has_ended else self._record_of(mailbox, task)
         if record is not None and record.is_canceled:
             self._tasks.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=record.reason))
@@ -480,29 +529,36 @@ class TaskGroups:
     def _on_news(self, _: Mq9Error | None, mailbox: Mailbox, group: bytes) -> None:
         self._notify(mailbox, watch_key(group))
 
-    # --- Steps ------------------------------------------------------------------------------------
+    # --- Cancellation and deletion in the background ----------------------------------------------
 
     def on_due(self, mailbox: Mailbox, group: bytes) -> int:
-        """Take the next step of a group whose EXPIRY row is due, and is being deleted.
+        """Cancel or delete the next page of members, because the EXPIRY row of the group is due.
 
-        Returns the work in rows. If more steps follow, this is at least RECLAIM_PER_TICK, so that
-        the reclaimer continues after the commit without a pause.
+        The reclaimer calls this, and deletes that row. The result is the work done, in rows. If
+        more pages follow, it is at least RECLAIM_PER_TICK, so that the reclaimer continues right
+        after the commit.
         """
         record, now_ms = _read_record(mailbox, group), self._clock.wall_ms()
         if record is None or not 0 < record.due_ms <= now_ms:
             return 1
         with mailbox.backend.commit.atomic():
-            if record.ends < record.sent:
+            has_open_tasks = record.ends < record.sent
+            if has_open_tasks:  # Such a group has an EXPIRY row only while it is being canceled.
                 return self._cancel_next(mailbox, group, record, now_ms)
-            # `task_keep` has grown since the EXPIRY row was written.
-            if not record.is_expired and record.changed_ms and _expiry_ms(mailbox, record) > now_ms:
+            # `task_keep` can have grown since the EXPIRY row was written.
+            may_stay = not record.is_expired and record.changed_ms
+            if may_stay and _expiry_ms(mailbox, record) > now_ms:
                 self._put(mailbox, group, record, {}, _expiry_ms(mailbox, record))
                 return 1
             return self._delete_next(mailbox, group, record, now_ms)
 
     def _cancel_next(self, mailbox: Mailbox, group: bytes, record: GroupRecord, now_ms: int) -> int:
-        """Cancel the next members. All MEMBER rows are durable, because the cancellation is."""
-        members = list(self._next_members(mailbox, group, record.position, _STEP_TASKS))
+        """Cancel the next page of members, and return the work in rows.
+
+        Scanning the store finds all members: none can join after the mark, and the mark is durable,
+        because the EXPIRY row that came with it is.
+        """
+        members = list(self._next_members(mailbox, group, record.position, _PAGE_TASKS))
         record.position = _next_index(record, members)
         # Open tasks without further members mean that a row is corrupt. The group expires when
         # these tasks have ended in another way.
@@ -512,9 +568,10 @@ class TaskGroups:
         self._put(mailbox, group, record, {}, now_ms + 1)
         for _, member in members:
             self._cancel_member(mailbox, member, record.reason)
-        return RECLAIM_PER_TICK if len(members) == _STEP_TASKS else len(members) * _ROWS_PER_TASK
+        return RECLAIM_PER_TICK if len(members) == _PAGE_TASKS else len(members) * _ROWS_PER_TASK
 
     def _cancel_member(self, mailbox: Mailbox, member: Member | None, reason: str) -> None:
+        """Cancel an open member. If it has moved to another agent, send the order there."""
         task = self._task_of(mailbox, member)
         if task is None or task.record.member_state.state in ENDED:
             return
@@ -527,8 +584,9 @@ class TaskGroups:
     def _delete_next(self, mailbox: Mailbox, group: bytes, record: GroupRecord, now_ms: int) -> int:
         """Delete the next rows of an expired group, and return the work in rows.
 
-        The END rows go from the last one down, so that `end_rows` always counts the remaining
-        ones: first as many as there are void ends, then one with each task. The record goes last.
+        The first call hides the group. The END rows then go from the last one down, so that
+        `end_rows` always counts the remaining ones: first as many as there are void ends, then one
+        with each member. The record goes last, because it says where to continue.
         """
         rows: Rows = {}
         if not record.is_expired:
@@ -537,7 +595,7 @@ class TaskGroups:
             if record.name:
                 rows[Table.TASK_GROUP, task_key(mailbox.id, record.name, TaskGroupRow.NAME)] = None
 
-        work = min(record.reruns, _STEP_TASKS * _ROWS_PER_TASK)
+        work = min(record.reruns, _PAGE_TASKS * _ROWS_PER_TASK)
         for _ in range(work):
             record.reruns -= 1
             rows[_numbered_row(mailbox, group, TaskGroupRow.END, record.end_rows)] = None
@@ -546,7 +604,7 @@ class TaskGroups:
             self._put(mailbox, group, record, rows, now_ms + 1)
             return RECLAIM_PER_TICK
 
-        for index, member in self._next_members(mailbox, group, record.position, _STEP_TASKS):
+        for index, member in self._next_members(mailbox, group, record.position, _PAGE_TASKS):
             task = self._task_of(mailbox, member)
             work += _ROWS_PER_TASK
             if task is not None:
@@ -560,7 +618,7 @@ class TaskGroups:
                 record.evicted -= 1
             else:
                 mailbox.resize(-_MEMBER_BYTES)
-            if work >= _STEP_TASKS * _ROWS_PER_TASK:
+            if work >= _PAGE_TASKS * _ROWS_PER_TASK:
                 self._put(mailbox, group, record, rows, now_ms + 1)
                 mailbox.backend.commit.then(self._on_news, mailbox, group)
                 return RECLAIM_PER_TICK + _ROWS_PER_TASK
@@ -588,7 +646,8 @@ class TaskGroups:
     def _task_of(self, mailbox: Mailbox, member: Member | None) -> Task | None:
         """Return the task of a member, or None if it is deleted or corrupt.
 
-        A worker can have given the id of a deleted task to a new one, which has no group.
+        After a member was deleted, a worker can create a new task with its id. That task has no
+        group, and must not be canceled or deleted with this one.
         """
         try:
             task = self._tasks.find(mailbox, member.task) if member is not None else None
@@ -600,7 +659,11 @@ class TaskGroups:
     # --- Rows -------------------------------------------------------------------------------------
 
     def _stage(self, mailbox: Mailbox, group: bytes, record: GroupRecord, rows: Rows) -> None:
-        """Stage a change of a group, and plan its next step: its expiry or its cancellation."""
+        """Stage a change of a group, and plan what follows.
+
+        A group without open members expires, counted from now. A canceled one gets its next page.
+        Any other one has no EXPIRY row, so it stays for as long as a member is open.
+        """
         record.changed_ms = now_ms = self._clock.wall_ms()
         has_open_tasks = record.ends < record.sent
         if not has_open_tasks:
@@ -626,7 +689,7 @@ class TaskGroups:
 
 
 def _expiry_ms(mailbox: Mailbox, record: GroupRecord) -> int:
-    """Return when a group without open tasks is deleted."""
+    """Return when a group without open members is deleted."""
     window_ms = TASK_DEDUP_WINDOW_S * 1000
     if not record.has_ended:  # The coordinator may return, and send the rest.
         return record.changed_ms + max(keep_ms(mailbox), window_ms)
@@ -636,7 +699,7 @@ def _expiry_ms(mailbox: Mailbox, record: GroupRecord) -> int:
 
 def _next_index(record: GroupRecord, page: list[tuple[int, Member | None]]) -> int:
     """Return the index after a page of members. A page that is not full is the last one."""
-    return page[-1][0] + 1 if len(page) == _STEP_TASKS else record.count
+    return page[-1][0] + 1 if len(page) == _PAGE_TASKS else record.count
 
 
 def _numbered_row(
@@ -650,7 +713,11 @@ def _subtask_question_row(mailbox: Mailbox, task: Task, number: int) -> tuple[Ta
 
 
 def _count_if_empty(mailbox: Mailbox, record: GroupRecord, sign: int) -> None:
-    """Add (1) or remove (-1) a group without tasks in the unused space of its account."""
+    """Add (1) or remove (-1) a group without members in its account's unused space.
+
+    Empty groups take space but never finish, so each account gets only a share for them
+    (unused.py).
+    """
     if not record.sent:
         count_unused(mailbox, record.account, sign * _RECORD_BYTES, task_groups=sign)
 

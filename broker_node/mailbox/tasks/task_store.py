@@ -1,10 +1,31 @@
-"""The record of a task with all its transitions, and the store for its rows.
+"""Reads the rows of tasks, and stages their changes.
+
+A change is first *staged*: it is put into a batch of rows, and becomes *durable* when the commit of
+that batch returns. More requests for the same task can arrive in between. They must build on the
+staged change, but no client may see it, because a crash would undo it.
+
+So a task has two views. `find` returns the *latest* one, with its staged changes, and every change
+starts from it. `durable_record` returns the *durable* one, and every reply shows that. A change has
+three parts: `find` returns the task, a transition of its `TaskRecord` changes it in memory
+(state/task_record.py), and `stage` writes it, with an event if callers should see the change. The
+caller wraps them in an *atomic block*, whose rows all go into one commit. So the record, its event
+and its indexes are stored together or not at all.
+
+The next request for a task usually comes soon, so a changed task stays in memory, in one of two
+places. While it has staged changes, it is in `Mailbox.staged.tasks`, which replies ignore. When
+its last commit succeeds, it moves to a cache that serves both views. This is safe because `stage`
+takes the task out of the cache before any reply can be sent: a cached record equals the stored one
+(`mark_read` explains the one exception). After a failed commit, the task is in neither place, and
+is read from the store again.
+
+The store decides nothing about the life of a task. It reports changes to its `TaskListener`
+(tasks.py), whose reactions join the same commit.
 
     table       key                           value
     TASK        mailbox, task, RECORD         TaskRecord
                 mailbox, task, RESULT         JSON, or a pack of it (packs.py)
                 mailbox, task, SNAPSHOT       JSON, or a reference to the object with this JSON
-                mailbox, task, OUTPUT         live output (output.py), or a pack of it
+                mailbox, task, OUTPUT         live output (shared/output.py), or a pack of it
                 mailbox, task, EVENT, n       the TaskEvent with the generation n
                 mailbox, task, INPUT          a copy of the first message (inputs.py)
                 mailbox, task, HELD_INPUT     the input, until its review (reviews.py)
@@ -16,19 +37,6 @@
                 see question_index.py         the task has an open question
     TASK_ORDER  mailbox, latest event, task   the state
     EXPIRY      time, mailbox, task           when the broker must next act on the task
-
-Only this module assigns the fields of a `TaskRecord`. A change of a task has three parts, all in
-one atomic block of the commit: `TaskStore.find` returns the task, methods of its record change it
-in memory, and `TaskStore.stage` writes it, with an event if callers should see the change.
-
-A task has two views. `find` returns the *latest* one, which includes changes whose commit has not
-returned, so that each change builds on the one before. Replies to clients use the *durable* one
-(`durable_record`), so that they never show a state that a crash could undo.
-
-A task that has changed recently stays in memory, because its next request comes soon. It is in
-`Mailbox.staged.tasks` while it has uncommitted changes, and then moves to the store's cache. The
-cache thus holds only durable records (apart from `mark_read`), and serves both views. After a
-failed commit, the task is in neither, and is read from the store again.
 """
 
 from __future__ import annotations
@@ -85,7 +93,7 @@ _ROWS_BYTES: Final = 256  # The estimated size of a record with its EXPIRY and T
 _RECENT_MAX: Final = internal_bound("mailbox.task_store.recent", 4096)
 # The size of this cache in a cluster, for each slot.
 _RECENT_IN_SLOT_MAX: Final = internal_bound("mailbox.task_store.recent_in_slot", 128)
-# So many staged bytes may wait for the commit of another request.
+# `mark_read` requests a commit of its own only if the batch has more bytes than this.
 _LAZY_BYTES_MAX: Final = 32 * 1024
 # Each access to a member of an enum takes as long as a call, so the hot path uses constants.
 _TASK: Final = Table.TASK
@@ -117,7 +125,7 @@ def _file_key(mailbox: Mailbox, task: bytes, kind: int, position: int) -> bytes:
 
 
 def task_ids(mailbox: Mailbox, *, after: bytes, limit: int, prefix: bytes = b"") -> list[bytes]:
-    """Return the next ids of durable tasks, in ascending order."""
+    """Return up to `limit` ids of durable tasks that follow `after`, in ascending order."""
     found: list[bytes] = []
     first = pack_u64(mailbox.id) + prefix
     start = max(first, task_range(mailbox.id, after)[1])
@@ -134,16 +142,18 @@ def task_ids(mailbox: Mailbox, *, after: bytes, limit: int, prefix: bytes = b"")
 
 
 def latest_row(mailbox: Mailbox, task: bytes, kind: TaskRow, number: int) -> bytes:
-    """Return the latest value from `put_row`, durable or not; empty if there is none."""
+    """Return a row that `put_row` has written, durable or not; empty if there is none."""
     key = task_key(mailbox.id, task, kind, number)
     row = read_row(mailbox, _TASK, key)
     return b"" if row is None else verified_payload(key, row)
 
 
 def put_row(mailbox: Mailbox, task: Task, kind: TaskRow, number: int, value: bytes) -> None:
-    """Replace a row of a task, or delete it if the value is empty.
+    """Replace a further row of a task, or delete it if the value is empty.
 
-    The caller has an atomic block, and then stages the task.
+    Features keep here what is too large for the record, such as a traceback. The row counts toward
+    the size of the mailbox, and is deleted with the task. The caller has an atomic block, and then
+    stages the task.
     """
     key = task_key(mailbox.id, task.id, kind, number)
     row = with_checksum(key, value) if value else None
@@ -174,25 +184,38 @@ def keep_ms(mailbox: Mailbox) -> int:
 
 
 class TaskListener(Protocol):
-    """The listener to which the store reports changes. `Tasks` implements it."""
+    """Gets the changes that concern more than the rows of one task. `Tasks` implements it.
+
+    All calls except `on_committed` come in the atomic block of the change, so whatever the listener
+    stages is committed with it.
+    """
 
     def on_event(self, mailbox: Mailbox, task: Task, event: TaskEvent, result: bytes) -> None:
-        """A task that ends or has a session is being staged with an event and its new result."""
+        """A task has an event that ends it, or that its session must get a copy of.
+
+        The record is not encoded yet, so the listener may still change it.
+        """
 
     def on_member(self, mailbox: Mailbox, task: Task, previous: TaskState | None) -> None:
         """A task of a task group has a new state or a new question."""
 
     def on_related(self, mailbox: Mailbox, task: Task, event: TaskEvent) -> None:
-        """A staged task with relatives has a new state or a new question."""
+        """A task with ancestors, children or questions has a new state or a new question.
+
+        The record is already staged. A listener that changes it must stage it again.
+        """
 
     def on_rank(self, mailbox: Mailbox, task: Task) -> None:
-        """A task that has ended or has an entry is being staged, and a ledger may exist."""
+        """A task has ended or runs again, which can change its place in the order of eviction.
+
+        Only a mailbox that has needed space keeps this order, in its ledger (ledger.py).
+        """
 
     def on_deleted(self, mailbox: Mailbox, task: Task) -> None:
         """The deletion of a task is staged."""
 
     def on_committed(self, mailbox: Mailbox, task_id: bytes) -> None:
-        """The change of a task for which requests wait is durable."""
+        """The commit of a change has returned, and requests wait for news of this task."""
 
 
 class TaskStore:
@@ -220,7 +243,11 @@ class TaskStore:
     # --- Reading ----------------------------------------------------------------------------------
 
     def find(self, mailbox: Mailbox, task: bytes) -> Task | None:
-        """Return the task with its latest changes, also if they are not durable."""
+        """Return the task with its staged changes, or None if it does not exist.
+
+        Start each change from this view. The result may be shared with the cache, so whoever
+        changes it must stage it before the event loop continues.
+        """
         found = mailbox.staged.tasks.get(task) or self._recent.get((mailbox.id, task))
         if found is not None:
             return None if found.is_deleted else found
@@ -228,9 +255,10 @@ class TaskStore:
         return None if record is None else Task(task, record)
 
     def durable_record(self, mailbox: Mailbox, task: bytes) -> TaskRecord | None:
-        """Return the durable record, if possible from the cache.
+        """Return the record as it is stored, which a reply may show; None if there is none.
 
-        A cached record is shared, so the next change of the task also changes the returned object.
+        Use the result at once. It may come from the cache, and the next change of the task then
+        changes this object too.
         """
         found = self._recent.get((mailbox.id, task))
         return self.read_record(mailbox, task) if found is None else found.record
@@ -243,14 +271,21 @@ class TaskStore:
         return record
 
     def get_log(self, mailbox: Mailbox, task: bytes) -> StepLog:
-        """Return the durable step log. Raises TASK_EVICTED also if only the steps are gone."""
+        """Return the durable counters of the steps and signals of a task.
+
+        A full mailbox evicts the steps of a completed task before the task itself. This raises
+        TASK_EVICTED in both cases, so that a reader never takes missing steps for an empty list.
+        """
         log = self.get_durable(mailbox, task).log or StepLog(0)
         if log.is_trimmed:
             raise evicted(task, "steps and signals")
         return log
 
     def has_durable_events(self, mailbox: Mailbox, task: Task) -> bool:
-        """Whether the store has all events of the task, and all its packs so far."""
+        """Whether every event and every pack of the task is durable.
+
+        Code that scans the rows of a task sees only durable ones, so it must wait until then.
+        """
         stored = self.read_record(mailbox, task.id) if task.staged else task.record
         return (
             stored is not None
@@ -285,9 +320,10 @@ class TaskStore:
 
     @staticmethod
     def dictionary(mailbox: Mailbox, task: bytes) -> bytes:
-        """Return the result of a completed task, which is the dictionary for its other packs.
+        """Return the compression dictionary for the steps and the output of a completed task.
 
-        Raises an error if a commit has just deleted the task.
+        This is the result of the task (packs.py). If a commit has just deleted the task, this
+        raises TASK_NOT_FOUND or TASK_EVICTED, because nothing could be unpacked without it.
         """
         result = TaskStore.read_json(mailbox, task, TaskRow.RESULT)
         if result is None and TaskStore.read_record(mailbox, task) is None:
@@ -309,12 +345,15 @@ class TaskStore:
 
     @staticmethod
     def read_event(mailbox: Mailbox, task: bytes, generation: int) -> TaskEvent | None:
-        """Return one event, if it is durable and still kept."""
+        """Return the event with this generation, or None if it is not durable or too old.
+
+        A task keeps only its latest TASK_EVENTS_MAX events.
+        """
         row = latest_row(mailbox, task, _EVENT, generation)
         return _events.decode(row) if row else None
 
     def files(self, mailbox: Mailbox, task: Task, kind: int) -> tuple[ObjectLink, ...]:
-        """Return the links of one kind that `set_files` has stored."""
+        """Return the links to the files of one kind, such as those of the input."""
         keys = [
             _file_key(mailbox, task.id, kind, position)
             for position in range((task.record.files or {}).get(kind, 0))
@@ -324,9 +363,10 @@ class TaskStore:
     # --- Changing ---------------------------------------------------------------------------------
 
     def change(self, mailbox: Mailbox, task: Task, event: TaskEvent | None) -> None:
-        """Stage the record of a task, which the caller has changed. `event` sets the new state.
+        """Like `stage`, in an atomic block of its own.
 
-        Several changes that belong together need an atomic block.
+        Use this if the task is all that the caller changes. Several changes that belong together
+        need one block around all of them.
         """
         # An event can also change a session, a task group and a delayed message.
         with mailbox.backend.commit.atomic():
@@ -340,11 +380,15 @@ class TaskStore:
         result: bytes = b"",
         snapshot: bytes = b"",
     ) -> None:
-        """Stage the record of a task, perhaps with an event, a new result or a new snapshot.
+        """Write a changed task with the open batch. The caller has an atomic block.
 
-        The caller has an atomic block. Listeners that change the record run before it is encoded.
-        Relatives are told afterwards, because their replies can arrive at once, and change the
-        task again (subtasks.py).
+        `event` sets the new state; with None, callers see no change. A `result` or a `snapshot`
+        replaces the stored one. The EXPIRY row, the indexes and the size of the mailbox follow from
+        the record, so no caller can forget them.
+
+        The order matters. Listeners that change the record run before it is encoded. Ancestors and
+        children are told afterwards, because their replies can arrive at once, and change the task
+        again (subtasks.py).
         """
         self._recent.pop((mailbox.id, task.id), None)
         if mailbox.is_removed:
@@ -360,7 +404,8 @@ class TaskStore:
 
         if record.state in ENDED:
             self._release_work(mailbox, task, has_event=event is not None)
-            if mailbox.hints.has_ledger is not False:
+            may_have_ledger = mailbox.hints.has_ledger is not False  # None: not read yet.
+            if may_have_ledger:
                 self._events.on_rank(mailbox, task)
             self._schedule(mailbox, task)
         else:
@@ -383,7 +428,11 @@ class TaskStore:
             self._tell_relatives(mailbox, task, event, previous)
 
     def index_questions(self, mailbox: Mailbox, task: Task) -> None:
-        """Bring the rows of question_index.py up to date. The record must be staged afterwards."""
+        """List the task in question_index.py while it or a descendant waits for an answer.
+
+        A question that the index has not seen is also marked as new, so that a webhook can announce
+        it. The caller then stages the task.
+        """
         record = task.record
         is_asking = record.has_open_question and self._owner.feature_level >= ANSWER_RECORDS
         if not (is_asking or record.is_in_question_index):
@@ -395,7 +444,8 @@ class TaskStore:
             add_asking_task(mailbox, position, task.id)
         record.is_in_question_index = is_asking
 
-        if is_asking and record.latest_question > record.indexed_question:
+        has_new_question = is_asking and record.latest_question > record.indexed_question
+        if has_new_question:
             earlier = latest_new_questions(mailbox, position)
             after = record.indexed_question if earlier is None else earlier.after
             new = NewQuestions(task.id, after, self._clock.wall_ms())
@@ -405,25 +455,29 @@ class TaskStore:
     def _tell_relatives(
         self, mailbox: Mailbox, task: Task, event: TaskEvent, previous: TaskState | None
     ) -> None:
-        """Report an event that changes the state, or that may replace or answer a question."""
+        """Report an event to the task's tree, unless it changes neither state nor question."""
         had_question = previous in ASKING or task.record.keyed_question is not None
         if event.state is not previous or had_question:
             self._events.on_related(mailbox, task, event)
 
     def mark_read(self, mailbox: Mailbox, task_id: bytes) -> None:
-        """Record that a caller gets the result, which can then be evicted sooner.
+        """Record that a caller gets the result, so that a full mailbox can evict the task sooner.
 
-        Without a ledger, this is not worth a commit of its own. The record then waits in the batch
-        for the commit of another request, so a crash can make the result unread again.
+        Nearly every result is read, and a commit for each would slow all tasks down. So unless the
+        task is already in the order of eviction, its record waits in the batch for the commit of
+        another request, and the cache is ahead of the store in this one field. That is safe: after
+        a crash, the result counts as unread, and only stays longer.
         """
         task = self.find(mailbox, task_id)
         if task is None:
             return
         record = task.record
-        if record.read_ms or self._owner.feature_level < EVICTED_TASKS:
+        was_read = record.read_ms != 0
+        if was_read or self._owner.feature_level < EVICTED_TASKS:
             return
         record.read_ms = self._clock.wall_ms()
-        if record.entry is not None:
+        is_in_ledger = record.entry is not None
+        if is_in_ledger:
             self.change(mailbox, task, None)
             return
 
@@ -436,7 +490,7 @@ class TaskStore:
             commit.then(ignore_result)
 
     def evict_output(self, mailbox: Mailbox, task: Task) -> None:
-        """Remove the stored output. The caller then stages or deletes the task."""
+        """Remove the stored live output to free space. The caller stages or deletes the task."""
         record = task.record
         self._put_json(mailbox, task, TaskRow.OUTPUT, b"")
         mailbox.resize(-record.output_size)
@@ -444,14 +498,18 @@ class TaskStore:
         record.output_size, record.has_lost_output = 0, True
 
     def _release_work(self, mailbox: Mailbox, task: Task, *, has_event: bool) -> None:
-        """Drop what only a later attempt of an ended task would need, and store its output."""
+        """Free what an ended task no longer needs, and store its live output.
+
+        The snapshot stays if a retry or a clean-up would have to start from it.
+        """
         record = task.record
         if record.kept_id:
             self._objects.keep(mailbox, record.kept_id, is_kept=False)
             record.kept_id = 0
         if has_event:
             self._put_output(mailbox, task)
-        if (record.snapshot_size or record.has_snapshot_object) and not record.needs_snapshot:
+        has_snapshot = record.snapshot_size or record.has_snapshot_object
+        if has_snapshot and not record.needs_snapshot:
             self._remove_snapshot(mailbox, task)
 
     def _remove_snapshot(self, mailbox: Mailbox, task: Task) -> None:
@@ -460,9 +518,10 @@ class TaskStore:
         self._put_snapshot(mailbox, task, b"")
 
     def drop_stale_snapshot(self, mailbox: Mailbox, task: Task) -> None:
-        """Drop the snapshot of a task that runs again, unless it replaces freed steps.
+        """Drop the snapshot of a task that is retried. The caller then stages the task.
 
-        The task may start from a step before its snapshot. The caller then stages the task.
+        The retry may start from a step before the snapshot. But if the snapshot has replaced
+        earlier steps, it is their only record, and stays.
         """
         if not task.record.needs_snapshot:
             mailbox.resize(-task.record.snapshot_size)
@@ -485,6 +544,7 @@ class TaskStore:
         mailbox.resize(task.record.size - size_before)
 
     def _put_output(self, mailbox: Mailbox, task: Task) -> None:
+        """Stage the live output of the latest attempt, which so far is only in memory."""
         record = task.record
         if output := self._outputs.end(mailbox, task.id, record.attempt):
             record.size += (
@@ -494,9 +554,10 @@ class TaskStore:
 
     @staticmethod
     def put_first(mailbox: Mailbox, task: Task) -> None:
-        """Let the next message of a task go before new tasks.
+        """Let the next message of a task go before new tasks (reading/continued.py).
 
-        The caller then stages the task as submitted.
+        A task that continues after a wait or an answer should not queue behind the whole backlog
+        again. The caller then stages the task as submitted.
         """
         record = task.record
         if record.group is not None:
@@ -508,7 +569,11 @@ class TaskStore:
     def set_files(
         self, mailbox: Mailbox, task: Task, kind: int, links: Sequence[ObjectLink]
     ) -> None:
-        """Replace the links of a kind by new ones from `hold`. The caller then stages the task."""
+        """Replace the links to the files of one kind. The caller then stages the task.
+
+        `kind` is an `ObjectRow`, and the links come from `LargeObjects.hold`. The record has only
+        their number, from which the keys of their rows follow.
+        """
         counts = task.record.files or {}
         for position in range(len(links), counts.pop(kind, 0)):
             self._objects.release(mailbox, _file_key(mailbox, task.id, kind, position))
@@ -518,7 +583,10 @@ class TaskStore:
         task.record.files = counts or None
 
     def clear_outcome(self, mailbox: Mailbox, task: Task) -> None:
-        """Remove what the end of a task has stored. The caller then stages the task."""
+        """Remove the result, the output and the copy of the input of a task that runs again.
+
+        The caller then stages the task.
+        """
         record = task.record
         size = record.result_size + record.output_size
         record.result_size = record.output_size = 0
@@ -551,7 +619,7 @@ class TaskStore:
         task.record.has_snapshot_object = link is not None
 
     def _await_commit(self, mailbox: Mailbox, task: Task) -> None:
-        """Keep the task among the staged ones until the commit of this change returns."""
+        """Let `find` return this version of the task until the commit of the change returns."""
         mailbox.staged.tasks[task.id] = task
         task.staged += 1
         mailbox.staged_acks += 1
@@ -565,7 +633,10 @@ class TaskStore:
         result: bytes,
         previous: TaskState | None,
     ) -> None:
-        """Apply an event to the record, stage its rows, and tell the listeners."""
+        """Apply an event to the record, stage its rows, and tell the listener.
+
+        `previous` is the state before the event, or None for a new task.
+        """
         record, batch, state = task.record, mailbox.backend.commit.batch, event.state
         now_ms = self._clock.wall_ms()
 
@@ -596,6 +667,7 @@ class TaskStore:
             self._delete_oldest_event(mailbox, task)
 
         opening = record.opening
+        # The end of a task that moves to another agent is no end for its group (references.py).
         is_member = (record.task_group or opening.group_address) and not record.moved_to
         if is_member and (state is not previous or state in ASKING):
             self._events.on_member(mailbox, task, previous)
@@ -613,7 +685,7 @@ class TaskStore:
 
     @staticmethod
     def _put_json(mailbox: Mailbox, task: Task, kind: TaskRow, value: bytes) -> int:
-        """Replace the result, the snapshot or the output. Returns the new size."""
+        """Replace the result, the snapshot or the output, and return its size. Empty deletes it."""
         key, batch = task_key(mailbox.id, task.id, kind), mailbox.backend.commit.batch
         if value:
             batch.put(_TASK, key, with_checksum(key, value))
@@ -624,7 +696,9 @@ class TaskStore:
     def _schedule(self, mailbox: Mailbox, task: Task) -> None:
         """Move the EXPIRY row to the next time at which the task needs the broker.
 
-        Unfinished background work comes first, in the order in which `Tasks.on_due` does it.
+        A task has no timer in memory. The reclaimer finds this one row when it is due, also after a
+        restart, and calls `Tasks.on_due`. Unfinished background work comes first here, in the order
+        in which that method does it.
         """
         record = task.record
         if record.erase_after is not None:
@@ -655,10 +729,12 @@ class TaskStore:
         record.due_ms = due_ms
 
     def _on_committed(self, failure: Mq9Error | None, mailbox: Mailbox, task: Task) -> None:
-        """Move a task whose last change is committed to the cache, and wake its watchers."""
+        """A commit has returned: cache the task if no change is left, and wake its watchers."""
         mailbox.staged_acks -= 1
         task.staged -= 1
-        if not task.staged and mailbox.staged.tasks.get(task.id) is task:
+        # A deletion or a failed commit may have replaced this object among the staged tasks.
+        is_last_change = not task.staged and mailbox.staged.tasks.get(task.id) is task
+        if is_last_change:
             del mailbox.staged.tasks[task.id]
             if failure is None and not task.is_deleted:
                 # This is `_remember`, inlined to save a call for each change of a task.
@@ -669,16 +745,18 @@ class TaskStore:
             self._events.on_committed(mailbox, task.id)
 
     def _remember(self, mailbox: Mailbox, task: Task) -> None:
-        """Cache a durable task. A full cache starts empty again, so it needs no order of use."""
+        """Cache a durable task. A full cache is emptied, which saves tracking the order of use."""
         if len(self._recent) >= self._recent_max:
             self._recent.clear()
         self._recent[mailbox.id, task.id] = task
 
     def delete(self, mailbox: Mailbox, task: Task, done: Done) -> int:
-        """Delete all rows of a task that has no staged events, and return their number.
+        """Delete all rows of a task, and return their number as the reclaimer's work.
 
-        A task with an open clean-up stays, because the clean-up reads its steps. It expires later
-        and on its own, since its task group may be the one that is being deleted.
+        The task must have no staged events, because only the store is searched for event rows.
+
+        A task whose clean-up task is open stays, because the clean-up reads its steps. It leaves
+        its task group, which may be the one that is being deleted, and expires later on its own.
         """
         with mailbox.backend.commit.atomic():
             if not self.has_open_cleanup(mailbox, task):

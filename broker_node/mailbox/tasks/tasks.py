@@ -1,9 +1,13 @@
-"""The life cycle of tasks: work with a state that its caller can follow.
+"""The life cycle of tasks: turns deliveries, requests and deadlines into changes of a task.
 
-The work of a task consists of ordinary messages of its mailbox, which one consumer group gets one
-after the other. This module turns what happens to these messages, and the requests of workers and
-callers, into transitions of the task. `TaskRecord` (task_store.py) defines the transitions and
-their invariants, and docs/design/tasks.md has the reasons.
+A *task* is work with a state that its caller can follow. The work itself is ordinary messages of a
+mailbox: first the *input*, later perhaps answers. Consumer groups lease and acknowledge them like
+any others (reading/). So the progress of a task is stored twice, in its record and in the
+deliveries of its messages. If a crash let the two differ, a task could be `working` without a
+worker, or run again after it has completed.
+
+The rule is that both change in one commit. The reading and writing code reports what happens to a
+message of a task, and this module stages the new state in the same atomic block (task_store.py):
 
     cause                                    new state, and what else changes in the same commit
     SEND opens the task                      submitted
@@ -21,12 +25,21 @@ their invariants, and docs/design/tasks.md has the reasons.
     a task with a clean-up ends without      a second task is submitted (cleanups.py)
     a result
 
-A delayed task has no message until it is due (delay_queue.py). When a task has ended, its group
-acknowledges the remaining messages: at once those that it has reached, also if a worker has one,
-and the others when it reaches them.
+At most one worker has a task at a time. It belongs to the first consumer group that fetches it,
+and `lease` gives that group only its *current* message, the oldest unprocessed one. The update of a
+worker must have the fencing token of that lease, so a worker whose lease has passed to another one
+changes nothing. Any other update must name the *generation* of the task, the number of its latest
+event, and fails if the task has had another event since.
 
-A plain task passes through `open_new`, `lease` and `stage_update`. These methods test the fields of
-optional features before they call the code of a feature, which spares a plain task these calls.
+A task can end while it still has messages. Its group then acknowledges them without a worker: at
+once those that it has reached, even if a worker has one, and the others when it reaches them. A
+delayed task has no message until it is due (writing/delay_queue.py).
+
+Each optional feature, such as waits, subtasks or routing, has its own file. `Tasks` creates these
+components, and passes the events on. A *plain* task, which uses none, only passes through
+`open_new`, `lease` and `stage_update`. These test the field of a feature before they call its code,
+which spares most tasks the calls. state/task_record.py has the fields, with their transitions and
+invariants, and docs/design/tasks.md the reasons for the design.
 """
 
 from __future__ import annotations
@@ -138,9 +151,9 @@ from mq9.protocol.task_states import ASKING, ENDED, ENDED_WITHOUT_RESULT, TaskSt
 
 # Each access to a member of an enum takes as long as a call, so the hot path uses constants.
 _SUBMITTED: Final = TaskState.SUBMITTED
-_DEFERRED_MAX: Final = 10_000  # The metric omits further tasks of a partition with kept errors.
 _WORKING: Final = TaskState.WORKING
 _REJECTED: Final = TaskState.REJECTED
+_DEFERRED_MAX: Final = 10_000  # `note_deferred` remembers at most this many tasks.
 _ANY_GENERATION: Final = -1  # The request has no condition on the generation.
 _CHANGE_ROWS: Final = 4  # The work of one change of a task, as the reclaimer counts it.
 _DEFAULT_HEADER: Final = b"NATS/1.0\r\nmq9-type: json\r\nmq9-default: true\r\n\r\n"
@@ -152,6 +165,7 @@ class Tasks:
     def __init__(
         self, writer: MessageWriter, transfers: Transfers, pins: Pins, scout: Scout
     ) -> None:
+        # Each component gets only earlier ones. The store and `subtasks` call back through `self`.
         self.store = TaskStore(writer.mailboxes, self)
         self.ranking = Ranking(writer.mailboxes, self.store)
         self.watches = TaskWatches(writer.mailboxes, self.store)
@@ -207,15 +221,19 @@ class Tasks:
     # --- Changes that the store reports (`TaskListener`) ------------------------------------------
 
     def on_committed(self, mailbox: Mailbox, task_id: bytes) -> None:
+        """Wake the requests that wait for a change of the task."""
         self.watches.on_changed(mailbox, task_id)
 
     def on_related(self, mailbox: Mailbox, task: Task, event: TaskEvent) -> None:
+        """Tell the ancestors and children of a task about its event."""
         self.subtasks.on_state(mailbox, task, event)
 
     def on_rank(self, mailbox: Mailbox, task: Task) -> None:
+        """Update the place of a task in the order of eviction."""
         self.ranking.update(mailbox, task)
 
     def on_deleted(self, mailbox: Mailbox, task: Task) -> None:
+        """Remove a deleted task from the indexes, and tell the tasks that refer to it."""
         record = task.record
         if record.entry is not None:
             self.ranking.remove(mailbox, task)
@@ -227,17 +245,26 @@ class Tasks:
         self._references.on_deleted(mailbox, task)
 
     def _on_node(self, mailbox: Mailbox, task: Task, node: Node) -> None:
+        """A descendant has a new state, which may end the wait of the task."""
         self._waits.on_node(mailbox, task, node)
 
     def on_member(self, mailbox: Mailbox, task: Task, previous: TaskState | None) -> None:
-        """Tell the task group of a new state, with a note if the group is in another mailbox."""
+        """Tell the task group about the new state of a member.
+
+        A member that has moved to another agent is no longer in the mailbox of its group, and sends
+        it a note.
+        """
         if task.record.task_group:
             self.groups.on_state(mailbox, task, previous)
         else:
             self._references.tell_group(mailbox, task)
 
     def on_event(self, mailbox: Mailbox, task: Task, event: TaskEvent, result: bytes) -> None:
-        """Free what a task holds when it ends, and copy each event to its session."""
+        """Free what a task holds when it ends, and copy each event to its session.
+
+        A *session* is a mailbox that gets a copy of each message of a conversation. The end of a
+        task there also lets the next turn of the conversation begin.
+        """
         record, state = task.record, event.state
         if state in ENDED:
             group = mailbox.groups.get(record.group or "")
@@ -265,17 +292,18 @@ class Tasks:
                 self._packer.on_completed(task)
 
     def _remove_pending_input(self, mailbox: Mailbox, task: Task) -> None:
-        """Remove the input of a task that ends before this input has reached the mailbox."""
+        """Remove the input of a task that ends while that input is delayed or under review."""
         if task.record.quarantine:
             self.reviews.end(mailbox, task)
         else:
             self._remove_delayed(mailbox, task)
 
     def _keep_input(self, mailbox: Mailbox, task: Task) -> None:
-        """Copy the input of a task without a result for a retry, if the message may leave soon.
+        """Copy the input of a task that has ended without a result, so that it can be retried.
 
-        Other inputs stay until their mailbox needs the space. Copying these too would let a
-        cancellation make the mailbox fuller.
+        Only an input that may leave the mailbox soon is copied: as a dead letter, by its time to
+        live, or because it is acknowledged. Other inputs stay until their mailbox needs the space.
+        Copying these too would let a cancellation make the mailbox fuller.
         """
         record = task.record
         may_leave = (
@@ -283,17 +311,15 @@ class Tasks:
             or record.deadline_ms
             or mailbox.definition.retention == UNTIL_ACKED
         )
-        if (
-            may_leave
-            and not record.moved_to
-            and self._writer.mailboxes.owner.feature_level >= SUBTASKS
-        ):
+        needs_copy = may_leave and not record.moved_to  # A moved task has taken its input along.
+        if needs_copy and self._writer.mailboxes.owner.feature_level >= SUBTASKS:
             self.inputs.keep(mailbox, task)
 
     def _withdraw(self, mailbox: Mailbox, group: Group, task: Task) -> None:
-        """Acknowledge the messages of an ended task that the group has reached.
+        """Acknowledge the messages of an ended task, so that no worker gets or keeps them.
 
-        A later message that is READY stays, because a FETCH may be examining it.
+        This covers those that the group has reached. A later message that is READY stays, because a
+        FETCH may be examining it; `lease` then skips it.
         """
         for _, msg_id in task.record.messages:
             delivery = group.separate_by_id().get(msg_id)
@@ -305,7 +331,10 @@ class Tasks:
         self._fetcher.wake(mailbox)
 
     def on_loaded(self, mailbox: Mailbox) -> None:
-        """Withdraw the messages of tasks that ended while their groups were not in memory."""
+        """Withdraw the messages of tasks that ended while their groups were not in memory.
+
+        `on_event` reaches only loaded groups, so this catches up when the groups are loaded.
+        """
         for group in mailbox.groups.values():
             for task_id in [stored.task for stored in group.stored.values() if stored.task]:
                 task = self.store.find(mailbox, task_id)
@@ -317,20 +346,19 @@ class Tasks:
     def check_message(
         self, mailbox: Mailbox, task_id: bytes, message: NewMessage, sender: Author | None
     ) -> Task:
-        """Return the task to which a client sends a further message, or raise why it may not.
+        """Return the open task to which a client sends a further message, or raise why it may not.
 
-        Every answer of a client passes here, on whichever way it has come.
+        Every answer of a client passes here, whichever command has brought it. So this is the one
+        place that checks who may answer a question, and with what.
         """
         task = self.get_open(mailbox, task_id)
         record, if_generation = task.record, message.options.if_generation
 
         # The answer to a keyed question is valid although later events have followed the question.
         question = record.keyed_question
-        if (
-            question is not None
-            and question.is_open_for(if_generation)
-            and (len(record.messages) <= 1 or record.needs_approver)
-        ):
+        # No other message waits that would be taken for the answer, or this one overtakes it.
+        comes_next = len(record.messages) <= 1 or record.needs_approver
+        if question is not None and question.is_open_for(if_generation) and comes_next:
             if question.ask is not None:
                 question.ask.check(sender, message.header, message.payload)
             return task
@@ -354,9 +382,10 @@ class Tasks:
         return task
 
     def sender_record(self, header: bytes, sender: Author | None) -> AnswerRecord | None:
-        """Return the record for a message to an open task; None until all brokers can store it.
+        """Return who has sent a message to an open task, in case the message is an answer.
 
-        Raises an Mq9Error for a claim that cannot be stored.
+        The result is None during an upgrade, until all brokers can store it. A backend that names
+        its end user with mq9-on-behalf-of then gets an error, because the name would be lost.
         """
         claim = claim_in(header)
         if self._writer.mailboxes.owner.feature_level >= ANSWER_RECORDS:
@@ -384,7 +413,7 @@ class Tasks:
     def add_files(self, mailbox: Mailbox, task_id: bytes, links: tuple[ObjectLink, ...]) -> None:
         """Give a task the files of its input, in the atomic block that opens it.
 
-        The caller has got the links from `hold`.
+        The caller has got the links from `LargeObjects.hold`.
         """
         task = self.get(mailbox, task_id)
         self.store.set_files(mailbox, task, ObjectRow.FILE, links)
@@ -417,8 +446,9 @@ class Tasks:
     ) -> int:
         """Open a task of a task group, and return its generation.
 
-        With a `refusal`, the task has no message and is rejected at once, so that it still fills
-        its place in the group.
+        `refusal` is the reason if the content policy has refused the message. The task is then
+        opened without a message and rejected at once, because its group would otherwise wait for it
+        for ever.
         """
         task = self._new(mailbox, opening, options, msg_id)
         self._join_group(mailbox, task, options, msg_id)
@@ -430,7 +460,10 @@ class Tasks:
     def open_held(
         self, mailbox: Mailbox, opening: TaskOpening, message: NewMessage, letter: Transfer
     ) -> int:
-        """Open a task whose input waits for a review, and return its generation."""
+        """Open a task whose input a guard has held back for a review, and return its generation.
+
+        The task has no message until a reviewer releases the input (reviews.py).
+        """
         options = message.options
         task = self._new(mailbox, opening, SendOptions(ttl_ms=options.ttl_ms), DELAYED_ID)
         if options.task_group:
@@ -445,9 +478,10 @@ class Tasks:
     def _new(
         self, mailbox: Mailbox, opening: TaskOpening, options: SendOptions, msg_id: int
     ) -> Task:
-        """Return a task that has no message and no event yet."""
+        """Return a task in memory that has no message and no event yet."""
         record = TaskRecord(_SUBMITTED, self._clock.wall_ms(), opening.generation, opening)
-        if msg_id < DELAYED_ID:
+        is_delayed = msg_id < DELAYED_ID
+        if is_delayed:
             delay_id = -msg_id
             record.delay_until(delay_id, self.delays.find(mailbox, delay_id).due_ms)
         elif opening.alternatives:
@@ -488,7 +522,11 @@ class Tasks:
         if_generation: int = _ANY_GENERATION,
         sender: AnswerRecord | None = None,
     ) -> int:
-        """Queue a staged message for a task, and return the generation of the event."""
+        """Queue a staged message for a task, and return the generation of its event.
+
+        The message may answer an open question, and `sender` is then recorded as who has answered.
+        Otherwise `sender` is kept, because a waiting message answers the next question.
+        """
         record = task.record
         if record.state in ENDED:
             return record.generation
@@ -512,7 +550,11 @@ class Tasks:
     # --- Other mailboxes --------------------------------------------------------------------------
 
     def on_transfer(self, mailbox: Mailbox, transfer: Transfer, msg_id: int) -> None:
-        """Handle a staged message from another mailbox that opens a task, or is a dead letter."""
+        """Handle a staged message that a task has caused in another mailbox.
+
+        A *transfer* (writing/transfers.py) brings the input of a subtask, a task that moves here
+        from another agent, or a dead letter whose task must learn where it is.
+        """
         opening = transfer.opening
         if opening is None:
             assert transfer.receipt is not None
@@ -541,8 +583,13 @@ class Tasks:
     def _on_resubmitted(
         self, mailbox: Mailbox, child: Task, transfer: Transfer, opening: TaskOpening, msg_id: int
     ) -> None:
-        """Handle the input of an existing subtask, which a retried parent has sent again."""
-        if child.record.state in ENDED_WITHOUT_RESULT and not child.record.moved_to:
+        """Handle the input of a subtask that already exists.
+
+        A parent that is retried submits its children again. A child that has ended without a result
+        starts again with this input. Any other child stays as it is.
+        """
+        has_no_result = child.record.state in ENDED_WITHOUT_RESULT and not child.record.moved_to
+        if has_no_result:
             child.record.adopt_opening(opening)
             self.reruns.begin(mailbox, child, (transfer.tier, msg_id), transfer.ttl_ms)
             self.add_files(mailbox, opening.task, transfer.files)
@@ -555,7 +602,10 @@ class Tasks:
         self.store.stage(mailbox, child, None)
 
     def on_note(self, backend: StorageBackend, address: bytes, data: bytes) -> None:
-        """Pass a note for a task to the component that handles it, in an atomic block."""
+        """Pass a note to the component that handles it, in an atomic block.
+
+        A *note* (notes.py) is what a task tells a task in another mailbox, such as its new state.
+        """
         note = decode_note(data)
         mailbox = self._writer.mailboxes.lookup(address)
         if mailbox is not None and mailbox.backend is not backend:
@@ -594,10 +644,11 @@ class Tasks:
     def for_letter(
         self, mailbox: Mailbox, group: Group, item: Fetched
     ) -> tuple[DeadLetterReceipt | None, tuple[ObjectLink, ...]]:
-        """Return the receipt for a dead letter, and the files to which the letter refers.
+        """Return what the dead letter of a message needs from its task: a receipt, and files.
 
-        With the receipt, the task learns where its letter is. For other consumer groups than the
-        task's own, the message is an ordinary one, and has no receipt.
+        The *receipt* travels with the letter, so that the task learns where its letter is, and a
+        retry can delete it. Only the consumer group that owns the task gets one. For other groups,
+        the message is an ordinary one.
         """
         task_id = task_in(item.message.header)
         if not task_id or self._writer.mailboxes.owner.feature_level < SUBTASKS:
@@ -627,8 +678,9 @@ class Tasks:
     ) -> StoredMessage | None:
         """Add the message of a task to a lease, and return what the worker gets.
 
-        None means that this worker does not get the message: it is then acknowledged, delayed, or
-        reserved for another worker. A task belongs to the first consumer group that fetches it.
+        A FETCH calls this for each such message that it reaches. None means that this worker does
+        not get the message. It is then acknowledged if the task does not need it, delayed if an
+        earlier message comes first, or reserved for a worker of another version.
         """
         task = self.store.find(mailbox, task_in(message.header))
         if task is None:
@@ -646,11 +698,12 @@ class Tasks:
             elif record.group != group.name:
                 return _lease_for_other_group(mailbox, task, group, delivery, message, lease)
 
-        if record.state in ENDED or (delivery.tier, msg_id) not in record.messages:
+        is_obsolete = record.state in ENDED or (delivery.tier, msg_id) not in record.messages
+        if is_obsolete:
             _skip(mailbox, group, delivery)
             return None
         if task.current != msg_id:
-            group.delay([delivery])  # `_end_message` ends this delay when it is the message's turn.
+            group.delay([delivery])  # `_end_message` ends the delay when the message is current.
             self._fetcher.leases.shorten_pause(mailbox, group, task.current)
             return None
 
@@ -677,7 +730,11 @@ class Tasks:
         delivery: Delivery,
         lease: Lease,
     ) -> StoredMessage | None:
-        """Return the message with which a task with earlier work runs, or None as `lease` does."""
+        """Return the message with which a task runs that is not new, or None as `lease` does.
+
+        A task with stored steps needs a worker that can replay them. After a wait, its message is
+        only a placeholder, and the worker gets the input instead.
+        """
         record = task.record
         if record.cleanup or record.not_before_ms:
             pause_ms = self.cleanups.pause_ms(mailbox, task)
@@ -707,7 +764,11 @@ class Tasks:
         return message
 
     def _stop_if_unwanted(self, mailbox: Mailbox, task: Task) -> None:
-        """End a task that no worker may get, because of its group, its clean-up or an ancestor."""
+        """End a task that a worker is about to get, if nobody wants it any more.
+
+        Its task group or an ancestor may have been canceled, or the clean-up after its earlier end
+        may have failed. The background work for these may not have reached the task yet.
+        """
         record = task.record
         if record.task_group:
             self.groups.stop_if_canceled(mailbox, task)
@@ -719,7 +780,10 @@ class Tasks:
     def _begin_attempt(
         self, mailbox: Mailbox, task: Task, group: Group, delivery: Delivery, lease: Lease
     ) -> None:
-        """Store the lease and the event `working` in one commit, so no crash forgets an attempt."""
+        """Give the task to a worker: store the lease and the event `working` in one commit.
+
+        The FETCH replies only after this commit, so no crash can forget an attempt.
+        """
         record = task.record
         with mailbox.backend.commit.atomic():
             group.lease(lease, delivery)
@@ -747,7 +811,8 @@ class Tasks:
     def is_needed(self, mailbox: Mailbox, task_id: bytes, msg_id: int) -> bool:
         """Whether an open task has yet to process this message, or has it as its input.
 
-        The input is needed to the end, because it becomes the dead letter if the task fails.
+        Retention asks before it removes a message. The input is needed to the end, because it
+        becomes the dead letter if the task fails.
         """
         task = self.store.find(mailbox, task_id)
         if task is None or task.record.has_ended:
@@ -764,14 +829,16 @@ class Tasks:
         deliveries: Iterable[Delivery],
         reason: str | None = None,
     ) -> None:
-        """Submit the tasks of these messages again, because no worker has them any more.
+        """Make the tasks of these messages `submitted` again, because no worker has them.
 
-        With a `reason`, the attempt has not failed. Without one, the event gets the reason of the
-        latest failure of the delivery, and the attempt counts as failed if there is such a reason.
+        With a `reason`, the attempt has not failed: the worker has handed the task back, or put it
+        off. Without one, the event gets the reason of the latest failure of the delivery, and the
+        attempt counts as failed if there is such a reason.
         """
         for task, delivery in self._tasks_of(mailbox, group, deliveries):
             record = task.record
-            if record.state is not _WORKING or record.pause is not None:
+            is_running = record.state is _WORKING and record.pause is None
+            if not is_running:
                 continue
             is_postponed = reason is not None and delivery.state == DELAYED
             if is_postponed and record.attempts:
@@ -790,12 +857,18 @@ class Tasks:
             self.store.change(mailbox, task, TaskEvent(_SUBMITTED, reason=text))
 
     def note_deferred(self, mailbox: Mailbox, task: Task) -> None:
-        """Let the next report check whether this task defers with a kept error."""
+        """Remember a task that was put off and has replay warnings, for a metric.
+
+        Such a task may replay the same stored error for ever. reports/kept_errors.py checks that.
+        """
         if task.record.warnings and len(self.deferred) < _DEFERRED_MAX:
             self.deferred.add((mailbox.id, task.id))
 
     def on_resumed(self, mailbox: Mailbox, group: Group, delivery: Delivery) -> None:
-        """Continue an attempt, because the worker of an expired lease has its message again."""
+        """Continue an attempt whose lease has expired, because its worker has reported again.
+
+        The group permits this only if no other worker has got the message in the meantime.
+        """
         for task, _ in self._tasks_of(mailbox, group, (delivery,)):
             task.record.resume_attempt()
             self.store.change(mailbox, task, TaskEvent(_WORKING))
@@ -822,7 +895,8 @@ class Tasks:
     def input_for(self, mailbox: Mailbox, item: Fetched) -> Fetched:
         """Return the message that becomes the dead letter when `item` has failed.
 
-        For a task, this is its first message, because an answer could not start it again.
+        For a task, this is its input, even if a later answer has failed. An operator sends a dead
+        letter back to start the work again, and an answer could not do that.
         """
         task_id = task_in(item.message.header)
         task = self.store.find(mailbox, task_id) if task_id else None
@@ -831,7 +905,7 @@ class Tasks:
         return self.inputs.find(mailbox, task) or item
 
     def find_failure(self, mailbox: Mailbox, group: Group, delivery: Delivery) -> Mq9Error | None:
-        """Return TASK_ENDED if the message belongs to a task that has ended."""
+        """Return TASK_ENDED if the message belongs to a task that has ended, otherwise None."""
         stored = group.stored.get(delivery.msg_id)
         if stored is None or not stored.task:
             return None
@@ -853,7 +927,8 @@ class Tasks:
     def _end_message(self, mailbox: Mailbox, task: Task, group: Group, *, is_last: bool) -> None:
         """Finish the current message of a task, and let the group deliver the next one.
 
-        `is_last` says that the task is about to end.
+        `is_last` says that the task is about to end. Otherwise the task remembers the options of
+        its input, which later messages inherit even if a client deletes the input.
         """
         record = task.record
         if not is_last and record.options is None:
@@ -887,10 +962,11 @@ class Tasks:
     def stage_update(
         self, mailbox: Mailbox, task_id: bytes, update: TaskUpdate, done: Done
     ) -> None:
-        """Apply a TASK.UPDATE, in the caller's atomic block.
+        """Apply a TASK.UPDATE in the caller's atomic block, and call `done` when it is durable.
 
-        The request proves that it is current with the fencing token of a lease, or else with
-        `if_generation`. The generation 0 creates a task that has no message.
+        A worker proves with the fencing token of its lease that it still has the task. Any other
+        client proves with `if_generation` that it has seen the latest event. The generation 0
+        creates a task that has no message.
         """
         is_new = update.if_generation == 0 and self.store.find(mailbox, task_id) is None
         if is_new:
@@ -926,13 +1002,17 @@ class Tasks:
             put_answer(mailbox, task, answered)
             self._audit_answer(mailbox, task, record.early_answer_id, "earlier message")
             self.store.stage(mailbox, task, None)
+        # The group would not reach a waiting message whose fair key the task itself blocks.
         if record.held_key is not None and task.current and record.continued is None:
             advance_waiting_message(mailbox, task)
             self.store.stage(mailbox, task, None)
         mailbox.backend.commit.then(done)
 
     def _wait_or_report(self, mailbox: Mailbox, task: Task, update: TaskUpdate) -> None:
-        """Begin the wait of an update, or else report its pause or its usage."""
+        """Begin the wait that an update asks for, or tell the ancestors of a pause or of usage.
+
+        A wait reports to the ancestors itself.
+        """
         has_usage = update.steps and any(step.usage for step in update.steps)
         if update.wait is not None:
             self._waits.begin(mailbox, task, update.wait, update.signals_after)
@@ -940,7 +1020,10 @@ class Tasks:
             self.subtasks.report_work(mailbox, task)
 
     def _stage_attachments(self, mailbox: Mailbox, task: Task, update: TaskUpdate) -> None:
-        """Stage the steps, objects, traceback and tags of an update, before the task itself."""
+        """Stage the rows that an update brings: steps, objects, traceback and tags.
+
+        They come before the task itself, because they change its record.
+        """
         record = task.record
         has_value = update.result or update.snapshot
         if update.steps:
@@ -971,7 +1054,10 @@ class Tasks:
     def _check_update(
         self, mailbox: Mailbox, task: Task, update: TaskUpdate, *, is_new: bool
     ) -> None:
-        """Raise an error if the update cannot be stored."""
+        """Raise an error if the update does not fit, or is not allowed in this state.
+
+        A staged change cannot be taken back, so these checks come before the first one.
+        """
         size = len(update.event) + len(update.result)
         if update.snapshot:  # It replaces the previous snapshot, so only its growth counts.
             size += max(len(update.snapshot) - task.record.snapshot_size, 0)
@@ -1041,7 +1127,8 @@ class Tasks:
         if update.pause is not None:
             self.versions.pause(mailbox, record, update.pause, group=group, delivery=delivery)
             return task, state
-        if state is _WORKING and update.wait is None:
+        keeps_working = state is _WORKING and update.wait is None
+        if keeps_working:
             if delivery.count > 1 and _is_progress(record, update):
                 delivery.count = 1  # Earlier failures no longer lead to a dead letter.
                 self._fetcher.leases.store_leased(mailbox, group, delivery)
@@ -1079,7 +1166,7 @@ class Tasks:
                 self.store.stage(mailbox, task, None)
 
     def check_fence(self, mailbox: Mailbox, task_id: bytes, fence: int) -> None:
-        """Raise DELIVERY_LOST unless the worker with this token has the task."""
+        """Raise DELIVERY_LOST unless the worker with this fencing token has the task."""
         self._delivery_of(mailbox, self.get_open(mailbox, task_id), fence)
 
     def _delivery_of(
@@ -1098,9 +1185,13 @@ class Tasks:
         raise error("DELIVERY_LOST", msg_id=msg_id)
 
     def cancel(self, mailbox: Mailbox, task_id: bytes, reason: str, done: Done) -> None:
-        """Cancel a task. A second request succeeds too."""
+        """Cancel a task, and call `done` when that is durable.
+
+        A client may repeat the request after a lost reply, so a canceled task is no error.
+        """
         task = self.store.find(mailbox, task_id)
-        if task is None or task.record.state is not TaskState.CANCELED:
+        is_repeated = task is not None and task.record.state is TaskState.CANCELED
+        if not is_repeated:
             task = self.get_open(mailbox, task_id)
             self.store.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=reason))
         mailbox.backend.commit.then(done)
@@ -1134,7 +1225,8 @@ class Tasks:
     def _remove_delayed(self, mailbox: Mailbox, task: Task) -> None:
         """Remove the delayed message of a task that ends before it is due.
 
-        If the message cannot be found, a group acknowledges it when it is due.
+        If its row is corrupt, the task ends all the same. That is safe, because `lease` skips the
+        message of an ended task.
         """
         task.record.cancel_delay()
         try:
@@ -1153,10 +1245,11 @@ class Tasks:
     # --- Time -------------------------------------------------------------------------------------
 
     def on_due(self, mailbox: Mailbox, task_id: bytes) -> int:
-        """Do the most urgent work of a task whose EXPIRY row is due, and is being deleted.
+        """Do the most urgent timed work of a task, and return it in rows, the reclaimer's unit.
 
-        Staging the task writes the row for its next work. Returns the work for the reclaimer, in
-        rows.
+        A task has one EXPIRY row, for the earliest of its times. The reclaimer calls this when that
+        row is due, and deletes the row. So each branch stages the task, which writes the row for
+        the next time, or deletes it.
         """
         task = self.store.find(mailbox, task_id)
         now_ms = self._clock.wall_ms()
@@ -1201,10 +1294,13 @@ class Tasks:
     def _expire(self, mailbox: Mailbox, task: Task, now_ms: int) -> int:
         """Delete an ended task if its time is over, and otherwise plan its next time.
 
-        The EXPIRY row can also stem from a shorter `task_keep`, or from a check of the rank.
+        The EXPIRY row can be early: `task_keep` may have grown since, or the row was for a check of
+        the ledger. A member of a task group is deleted by its group.
         """
         is_over = task.record.updated_ms + keep_ms(mailbox) <= now_ms
-        if task.record.is_routed and (is_over or task.record.followed is not None):
+        # A record in another mailbox may still need a task that has moved (references.py).
+        may_be_linked = task.record.is_routed and (is_over or task.record.followed is not None)
+        if may_be_linked:
             with mailbox.backend.commit.atomic():
                 if self._references.keep_if_linked(mailbox, task):
                     return 2 * _CHANGE_ROWS
@@ -1216,8 +1312,7 @@ class Tasks:
     def _answer_by_default(self, mailbox: Mailbox, task: Task, default: bytes) -> None:
         """Answer an overdue question with its default, or fail the task if it has none.
 
-        A full mailbox accepts the answer too, because the question had reserved space for the
-        default.
+        A full mailbox accepts this answer too, because the question has reserved its space.
         """
         if not default:
             self._fail(mailbox, task, "nobody has answered the question in time")
@@ -1263,7 +1358,8 @@ def _lease_for_other_group(
 ) -> StoredMessage | None:
     """Lease the message of a task as an ordinary one, to a group that does not own the task.
 
-    The group skips what the broker has stored for the owner: continuations and clean-up tasks.
+    Such a group only observes the mailbox. It skips the messages that the broker has added for the
+    owner: the placeholders after waits, and clean-up tasks.
     """
     if is_continuation(task, message) or task.record.cleanup_of:
         _skip(mailbox, group, delivery)
@@ -1273,13 +1369,14 @@ def _lease_for_other_group(
 
 
 def _has_stored_work(record: TaskRecord) -> bool:
+    """Whether the task has steps, a snapshot in their place, or subtasks."""
     has_steps = record.log is not None and bool(record.log.count or record.log.saved_at)
     has_subtasks = record.family is not None and bool(record.family.descendants)
     return has_steps or has_subtasks
 
 
 def _is_restarted(record: TaskRecord, msg_id: int) -> bool:
-    """Whether the latest attempt follows a retry or a rejection, and has nothing to continue."""
+    """Whether the latest attempt starts from nothing, after a retry or a rejection."""
     is_input = record.rerun_id == msg_id or not record.processed
     follows_end = len(record.attempts) > 1 and record.attempts[-2].outcome in ENDED
     return is_input and follows_end and not _has_stored_work(record)
@@ -1289,11 +1386,12 @@ def _for_worker(task: Task, delivery: Delivery, message: StoredMessage) -> Store
     """Add the task id and the number of the attempt to the message that a worker gets."""
     record = task.record
     if record.rerun_id == delivery.msg_id and record.needs_snapshot:
-        message = as_continued(message)
+        message = as_continued(message)  # The retry starts from the snapshot, not from the input.
     elif (
         record.attempt > 1 and is_sealed(message.header) and _is_restarted(record, delivery.msg_id)
     ):
-        # Otherwise a redriven task of an unknown sender would wait for a key for ever.
+        # The worker must know that this encrypted task has no earlier work to protect. Otherwise,
+        # if it does not know the sender, it would wait for that sender's key for ever.
         message = message._replace(header=with_lines(message.header, b"mq9-restarted: true\r\n"))
     if record.early_messages and (answered := record.early_answer(delivery.msg_id)) is not None:
         message = message._replace(header=answered.in_header(message.header))
@@ -1312,8 +1410,9 @@ def _is_due(time_ms: int, now_ms: int) -> bool:
 def _is_progress(record: TaskRecord, update: TaskUpdate) -> bool:
     """Whether the update stores finished work, which resets the count of deliveries.
 
-    A worker without a journal format can store the same work in each attempt. Its steps do not
-    count, or it would retry for ever.
+    A long task may crash many times, and must not become a dead letter while it advances. But a
+    worker that announces no journal format can store the same steps in each attempt. Its steps do
+    not count, or it would retry for ever.
     """
     has_journal = bool(record.attempts and record.attempts[-1].journal)
     return has_journal and any(step.is_progress for step in update.steps or ())
