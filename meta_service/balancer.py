@@ -318,17 +318,16 @@ class Balancer:
                 was_stable = now_s - member.since_s >= STABLE_S
                 restarts = 1 if was_stable else member.restarts + 1
                 member = self._members[name] = _Member(broker.incarnation, now_s, now_s, restarts)
-            is_in_sync = name not in lagging and broker.state == meta.ALIVE and self._is_well(name)
+            is_in_sync = (
+                name not in lagging and broker.state == meta.ALIVE and not self.cuts.of(name)
+            )
             member.in_sync_since_s = min(member.in_sync_since_s, now_s) if is_in_sync else math.inf
         for name in self._members.keys() - view.brokers.keys():
             del self._members[name]
 
-    def _is_well(self, name: str) -> bool:
-        return not self.cuts.of(name) and name not in self.health.slow
-
     def _is_ready(self, name: str, now_s: float) -> bool:
         """Whether a broker may get shards."""
-        if not self._is_well(name):
+        if self.cuts.of(name):
             return False
         if now_s < self._requested_until_s:
             return True
@@ -357,15 +356,17 @@ class Balancer:
         if relieved:
             return relieved
         if follows_plan(view.config):
+            unfit = full.union(self.health.slow)
             return [
-                (each, to) for each in movable if (to := _planned_leader(view, plan, each, full))
+                (each, to) for each in movable if (to := _planned_leader(view, plan, each, unfit))
             ]
         # A broker that has just started is ready soon, so it gets a share. No share is reserved
         # for a broker that restarts again and again.
         names = [
             name
             for name, each in self._members.items()
-            if self._is_ready(name, now_s) or each.quiet_s <= QUIET_S
+            if name not in self.health.slow
+            and (self._is_ready(name, now_s) or each.quiet_s <= QUIET_S)
         ]
         return balancing_transfers(
             (view.brokers[name] for name in names), view.slots.values(), fixed
@@ -403,13 +404,13 @@ class Balancer:
         return changes
 
 
-def _planned_leader(view: View, plan: ShardPlan, shard: meta.Slot, full: Container[str]) -> str:
+def _planned_leader(view: View, plan: ShardPlan, shard: meta.Slot, unfit: Container[str]) -> str:
     """Return the shard's planned leader if it can take the shard now; otherwise empty."""
     needs_split = shard_of(shard)[-1] not in plan.targets[shard.slot].slots
     if needs_split:
         return ""
     to = plan.next_leader(shard)
-    return to if to and can_take_replicas(view, [to], full) else ""
+    return to if to and can_take_replicas(view, [to], unfit) else ""
 
 
 def _leader_with_space(view: View, shard: meta.Slot, full: set[str], slow: Container[str]) -> str:
@@ -421,7 +422,8 @@ def _leader_with_space(view: View, shard: meta.Slot, full: set[str], slow: Conta
     ]
     if len(with_space) < view.config.min_in_sync:
         return ""
-    for name in with_space:
-        if view.is_serving(name) and not view.brokers[name].drain and name not in slow:
+    # A slow leader is better than a full one, but only as the last choice.
+    for name in sorted(with_space, key=slow.__contains__):
+        if view.is_serving(name) and not view.brokers[name].drain:
             return name
     return ""

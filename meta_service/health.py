@@ -15,7 +15,7 @@ such patience.
 Three properties keep this from doing harm:
 
 - All limits compare brokers. If every disk or the whole machine is slow, nobody is.
-- One stall is shorter than a full debt, or else it ends the broker's session.
+- One stall of a process, however long, does not fill the debt. A busy broker keeps its shards.
 - A pattern of stalls that fills the debt cannot also empty it, so the verdict does not flap.
 
 See docs/design/replication.md#slow-brokers.
@@ -41,7 +41,10 @@ log = logging.getLogger(__name__)
 FACTOR: Final = 3.0
 EXCESS_S_MIN: Final = 0.025  # Healthy disks and links differ by less.
 SEVERE_S: Final = 0.2  # From this excess on, each second of being late adds a second of debt.
-DEBT_S_MAX: Final = 4.5  # more than the silence that ends a session
+DEBT_S_MAX: Final = 4.5
+STALL_DEBT_S_MAX: Final = 3.0  # the most that one stall adds
+SEVERE_DEBT_S: Final = 4.0  # See `Condition.is_severe`.
+_REPORT_AGE_S: Final = 1.5  # A wait can be so old when a ping and a heartbeat have brought it here.
 REPAID_PER_S: Final = 0.15  # So a slow broker needs 30 good seconds.
 _WELL_AGAIN: Final = 0.5  # A slow broker is on time only below this fraction of the excess.
 # A broker can be well only because it leads nothing. If it relapses within HOLD_S_MAX, it stays
@@ -60,9 +63,11 @@ class Condition:
     """What the meta leader has found out about one broker. It outlasts the broker's sessions."""
 
     debt_s: float = 0.0
+    severe_debt_s: float = 0.0  # the part that is from an excess of at least SEVERE_S
     is_slow: bool = False
     is_hung: bool = False  # implies `is_slow`
     is_late: bool = False
+    late_s: float = 0.0  # for how long, without a break
     wait_s: float = 0.0  # when it was last late
     peers_wait_s: float = 0.0  # at the same time
     stuck_since_s: float = math.inf
@@ -72,7 +77,7 @@ class Condition:
     @property
     def is_severe(self) -> bool:
         """Whether the broker delays its clients more than an imposed change of leader would."""
-        return self.wait_s - self.peers_wait_s >= SEVERE_S
+        return self.severe_debt_s >= SEVERE_DEBT_S
 
 
 class Health:
@@ -81,6 +86,7 @@ class Health:
     def __init__(self) -> None:
         self.reports: dict[str, meta.HealthReport] = {}  # of the present sessions
         self.slow: dict[str, Condition] = {}
+        self.older_brokers: set[str] = set()  # Their release sends no reports.
         self._heartbeats: dict[str, meta.HeartbeatRequest] = {}
         self._conditions: defaultdict[str, Condition] = defaultdict(Condition)
         self._updated_s = math.inf
@@ -113,6 +119,9 @@ class Health:
             name: heartbeat.health
             for name, heartbeat in self._heartbeats.items()
             if view.has_session(name, heartbeat.incarnation)
+        }
+        self.older_brokers = {
+            name for name in self.reports if not self._heartbeats[name].HasField("health")
         }
         waits_s = _waits_of(self.reports)
         for name in sorted({*waits_s, *self._conditions}):
@@ -150,11 +159,21 @@ def _compare(condition: Condition, wait_s: float, peers_wait_s: float, passed_s:
     excess_s = wait_s - peers_wait_s
     tolerated_s = max(EXCESS_S_MIN, (FACTOR - 1) * peers_wait_s)
     condition.is_late = excess_s > tolerated_s * (_WELL_AGAIN if condition.is_slow else 1.0)
-    if condition.is_late:
-        condition.wait_s, condition.peers_wait_s = wait_s, peers_wait_s
-        condition.debt_s += passed_s * min(1.0, excess_s / SEVERE_S)
-    else:
-        condition.debt_s = max(0.0, condition.debt_s - passed_s * REPAID_PER_S)
+    repaid_s = passed_s * REPAID_PER_S
+    if excess_s < SEVERE_S or not condition.is_late:
+        condition.severe_debt_s = max(0.0, condition.severe_debt_s - repaid_s)
+    if not condition.is_late:
+        condition.late_s, condition.debt_s = 0.0, max(0.0, condition.debt_s - repaid_s)
+        return
+
+    condition.late_s += passed_s
+    condition.wait_s, condition.peers_wait_s = wait_s, peers_wait_s
+    is_one_stall = wait_s + _REPORT_AGE_S >= condition.late_s
+    if is_one_stall and condition.late_s > STALL_DEBT_S_MAX:
+        return
+    condition.debt_s += passed_s * min(1.0, excess_s / SEVERE_S)
+    if excess_s >= SEVERE_S:
+        condition.severe_debt_s = min(condition.severe_debt_s + passed_s, DEBT_S_MAX)
 
 
 def _judge(name: str, condition: Condition, report: meta.HealthReport, now_s: float) -> None:

@@ -34,7 +34,8 @@ class Standby:
         self._view = view
         self._health = health
         stopping = (name for name, report in health.reports.items() if report.is_stopping)
-        self._unhealthy = {*health.slow, *unfit, *stopping}
+        # An older broker would not say when it stops, and then wait in vain for a standby.
+        self._unhealthy = {*health.slow, *unfit, *stopping, *health.older_brokers}
 
     def verdicts(self, plan: ShardPlan) -> list[meta.SlowBroker]:
         """Return the slow brokers, each with the shards that should do without it, and that do."""

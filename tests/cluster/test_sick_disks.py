@@ -6,6 +6,7 @@ import asyncio
 import json
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -33,9 +34,10 @@ async def check(cluster: Cluster) -> dict:
 
 @pytest.mark.timeout(300)
 async def test_operator_sees_a_slow_and_a_hung_disk(tmp_path: Path) -> None:
-    machine = Machine(tmp_path / "machine")
+    machine, other_machine = Machine(tmp_path / "first"), Machine(tmp_path / "second")
     cluster = Cluster(tmp_path, metas=1, commit="thread")
     sick = cluster.add("b0", environment=machine.environment)
+    cluster.add("b2", environment=other_machine.environment)
     async with cluster, mq9.connect(cluster.brokers["b1"].url, timeout_s=LIMIT_S) as client:
         box = await client.mailbox_create("box")
 
@@ -64,6 +66,14 @@ async def test_operator_sees_a_slow_and_a_hung_disk(tmp_path: Path) -> None:
         assert metrics(sick)["mq9_commit_stuck_seconds"] > 2
         await client.send(box, "served without b0")
 
-        cluster.kill("b2")  # Now b1 needs b0, which confirms nothing.
-        assert await check_until("CRITICAL", "not_writable") == 2
-        cluster.kill("b0", "b1")  # Their last changes can never end.
+        other_machine.set(sync_ms=HOUR_MS)
+
+        async def is_unconfirmed() -> bool:
+            with suppress(mq9.UnavailableError):
+                await client.send(box, "lacks a second replica", timeout_s=1)
+                return False
+            return True
+
+        await until("the second disk to hang", is_unconfirmed, LIMIT_S)
+        assert await check_until("CRITICAL", "stalled_slots") == 2
+        cluster.kill(*cluster.names)  # Their last changes can never end.

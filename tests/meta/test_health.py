@@ -54,7 +54,7 @@ def slow_a() -> Judged:
     return judged
 
 
-@pytest.mark.parametrize(("wait_s", "patience_s"), [(0.035, 29), (0.054, 18), (0.6, 4.5), (9, 4.5)])
+@pytest.mark.parametrize(("wait_s", "patience_s"), [(0.035, 29), (0.054, 18), (0.6, 4.5), (9, 12)])
 def test_longer_waits_are_tolerated_for_less_time(wait_s: float, patience_s: float) -> None:
     judged = Judged()
     assert judged.run(patience_s - 1, a=wait_s) == []
@@ -91,6 +91,11 @@ def test_verdict_on_repeated_stalls_does_not_flap(stall_s: float, period_s: floa
 def test_rare_stalls_are_no_illness() -> None:
     judged = Judged()
     assert not any(judged.run(4, a=2.0) or judged.run(30) for _ in range(10))
+
+
+def test_one_long_stall_is_no_illness() -> None:
+    judged = Judged()
+    assert not any(judged.run(1, a=stalled_s) for stalled_s in range(1, 15))
 
 
 def test_relapse_lasts_longer(slow_a: Judged) -> None:
@@ -134,6 +139,13 @@ def test_slow_broker_stays_without_two_healthy_ones(slow_a: Judged, reason: str)
     assert slow_a.standby(unfit).hand_overs() == []
 
 
+def test_older_broker_is_not_relied_on(slow_a: Judged) -> None:
+    slow_a.health.on_heartbeat(meta.HeartbeatRequest(node="c", incarnation=1))
+    del slow_a.reports["c"]
+    assert slow_a.run(1, a=1.0) == ["a"]
+    assert slow_a.spare_shards() == []
+
+
 @pytest.mark.parametrize(
     ("zones", "is_spare"), [("xxx", True), ("xyz", True), ("xxy", True), ("xyy", False)]
 )
@@ -150,4 +162,22 @@ def test_only_a_long_wait_costs_memory_mailboxes(wait_s: float, imposed: dict[in
     for _ in range(2):
         plan_round(planner, judged.view, 0.0, kept=(0,))
     judged.run(20, a=wait_s)
+    judged.run(2, a=0.5)  # a spike
     assert plan_round(planner, judged.view, 1.0, kept=(0,)) == ({}, imposed)
+
+
+@pytest.mark.parametrize(("isr", "successor"), [("abc", "c"), ("ab", "b")])
+def test_slow_broker_is_the_last_choice_for_a_full_one(isr: str, successor: str) -> None:
+    planner = Planner(Balancer())
+    judged = Judged(planner.balancer.health)
+    judged.view.config.min_in_sync = 1
+    judged.view.slots[0].isr[:] = judged.view.slots[0].replicas[:] = isr
+    judged.run(6, b=1.0)
+    request = meta.HandOverRequest(node="a", incarnation=1, is_full=True)
+    planned = {}
+    for now_s in range(15):
+        planner.plan_round(judged.view, 1, now_s)
+        planned |= {
+            each.slot: each.to for each in planner.balancer.on_request(request, now_s).slots
+        }
+    assert planned[0] == successor

@@ -61,8 +61,9 @@ class BrokerHealth:
         """Find the brokers to measure."""
         node, peers = self._session.node, set[str]()
         for shard in shards_in(self._session.slots.values()):
-            if node in shard.replicas:
-                peers.update(shard.replicas)
+            names = {*shard.replicas, *shard.adding}
+            if node in names:
+                peers |= names
         self._peers = sorted(peers - {node})
 
     def tick(self) -> None:

@@ -41,13 +41,19 @@ class _Peer:
 class PeerWaits:
     """Sends pings, answers those of others, and keeps the newest results."""
 
-    def __init__(self, now_s: Callable[[], float], commit_s: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        now_s: Callable[[], float],
+        commit_s: Callable[[], float],
+        cpu_s: Callable[[], float] = time.process_time,
+    ) -> None:
         """`commit_s` returns how long the disk of this broker needs for a commit."""
         self._now_s = now_s
         self._commit_s = commit_s
+        self._cpu_s = cpu_s
         self._peers: dict[PeerLink, _Peer] = {}
         self._cpu_share = 0.0  # of one core, between the last two samples
-        self._sampled_s, self._used_cpu_s = now_s(), time.process_time()
+        self._sampled_s, self._used_cpu_s = now_s(), cpu_s()
 
     def tick(self, links: Collection[PeerLink]) -> None:
         """Send the pings that are due on these links, and forget all other links."""
@@ -64,7 +70,7 @@ class PeerWaits:
         passed_s = now_s - self._sampled_s
         if passed_s < PING_S:
             return
-        used_cpu_s = time.process_time()
+        used_cpu_s = self._cpu_s()
         self._cpu_share = min(1.0, (used_cpu_s - self._used_cpu_s) / passed_s)
         self._sampled_s, self._used_cpu_s = now_s, used_cpu_s
 

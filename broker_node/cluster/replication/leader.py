@@ -820,24 +820,29 @@ class Leader:
     def has_on_standby(self, node: str) -> bool:
         """Whether a slow replica is outside the in-sync set, although it keeps up."""
         replica = self.replicas.get(node)
-        if replica is None or replica.is_in_sync or node not in self.host.session.slow_brokers:
+        is_slow = node in self.host.session.slow_brokers
+        return is_slow and replica is not None and self._keeps_up_outside(replica)
+
+    def _keeps_up_outside(self, replica: Replica) -> bool:
+        """Whether a replica outside the in-sync set stores entries soon enough to be a member."""
+        if replica.is_in_sync or replica.state is not State.REPLICATE:
             return False
-        if replica.state is not State.REPLICATE or replica.match_offset < self.epoch_start_offset:
+        if replica.match_offset < self.epoch_start_offset:
             return False
         is_behind = replica.match_offset < self.log.last
         silent_s = self.host.now_s() - replica.behind_since_s if is_behind else 0.0
-        return max(silent_s, self.host.waits_s.get(node, 0.0)) <= REPLICA_LAG_S_MAX
+        return max(silent_s, self.host.waits_s.get(replica.node, math.inf)) <= REPLICA_LAG_S_MAX
 
     def _update_recalled(self, now_s: float) -> None:
-        """Let commits wait for the replicas on standby that are needed again.
+        """Let commits wait for the replicas that should join the in-sync set, and keep up.
 
-        A replica joins the set when it has every committed entry. Under steady load, a slow one
-        would never get there.
+        A replica joins when it has every committed entry. Under steady load, one that is a little
+        slower than the members would never get there.
         """
         has_changed = False
         for node, replica in self.replicas.items():
             is_recalled = (
-                self.has_on_standby(node)
+                self._keeps_up_outside(replica)
                 and not self._is_dispensable(node)
                 and not self._delays_commits(replica, now_s)
             )

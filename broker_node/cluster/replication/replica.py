@@ -44,7 +44,7 @@ class Replica:
     probe: int = 0  # the number of the last probe; replies to earlier ones are ignored
     snapshot: SnapshotTransfer | None = None  # in SNAPSHOT only
     interrupted: SnapshotTransfer | None = None  # the last snapshot, until the replica has all data
-    is_recalled: bool = False  # from standby: commits wait for it, so that it can join the set
+    is_recalled: bool = False  # Commits wait for it, so that it can join the in-sync set.
     # A replica without space has got the deletions up to this entry, and gets the later ones from
     # this time on.
     freed_offset: int = 0

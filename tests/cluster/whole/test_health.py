@@ -194,6 +194,16 @@ async def test_standby_replaces_another_broker(cluster: Cluster, fault: str) -> 
 
 
 @simulated
+async def test_replica_that_is_a_little_slower_rejoins_under_load(cluster: Cluster) -> None:
+    await started(cluster, interval_s=0.01)
+    cluster.delay("b1", 0.012)
+    cluster["b1"].kill()
+    cluster["b1"].start()
+    await cluster.until(lambda: is_left_out(cluster))
+    await cluster.until(cluster.is_whole, 10)
+
+
+@simulated
 async def test_only_replica_of_a_zone_stays_in_sync(cluster: Cluster) -> None:
     await started(cluster, zones="abb")
     cluster["b1"].disk.fsync_s = 0.3
