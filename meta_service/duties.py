@@ -150,7 +150,7 @@ class Planner:
         unfit = balancer.full_brokers().union(filter(balancer.cuts.of, view.brokers))
         standby = Standby(view, balancer.health, unfit)
         balancer.slow_brokers = standby.verdicts(self._plan)
-        self.hung_leaders = standby.hung_leaders()
+        self.hung_leaders = standby.hung_leaders(balancer.kept(view))
         imposed = []
         for shard, to in standby.hand_overs():
             condition = slow[shard.primary]

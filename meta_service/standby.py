@@ -24,6 +24,8 @@ from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
 
 HEALTHY_MIN: Final = 2  # A confirmed message must survive the loss of one broker, and of one zone.
+# A demotion deletes the memory mailboxes of a broker. So its disk gets as long as a silent process.
+MEMORY_PATIENCE_S: Final = 4.0
 
 
 class Standby:
@@ -65,8 +67,11 @@ class Standby:
                 found.append((shard, successor))
         return found
 
-    def hung_leaders(self) -> list[meta.Broker]:
-        """Return the brokers that must be demoted, because they could not commit a hand-over."""
+    def hung_leaders(self, kept: Iterable[int] = ()) -> list[meta.Broker]:
+        """Return the brokers that must be demoted, because they could not commit a hand-over.
+
+        `kept` are the slots with memory mailboxes.
+        """
         view = self._view
         hung = {name for name, condition in self._health.slow.items() if condition.is_hung}
 
@@ -80,7 +85,12 @@ class Standby:
             and working(shard.isr)
             and working(shard.replicas) >= view.config.min_in_sync
         }
-        return [view.brokers[name] for name in sorted(leaders)]
+        with_memory = {view.slots[slot].primary for slot in kept}
+        return [
+            view.brokers[name]
+            for name in sorted(leaders)
+            if name not in with_memory or self._health.slow[name].wait_s >= MEMORY_PATIENCE_S
+        ]
 
     def _healthy_quorum(self, shard: meta.Slot) -> list[str]:
         """Return the healthy members of the in-sync set if they are enough; otherwise none."""

@@ -76,6 +76,8 @@ LAST_OFFSETS_S: Final = 0.1
 ANSWER_SHARE: Final = 0.4
 # How long a stored change of the configuration waits for the watch before it is confirmed anyway.
 CONFIRM_WAIT_S: Final = 1.0
+# A broker whose disk has hung for so long lets its session end, until the commit returns.
+DEAD_DISK_S: Final = 60.0
 
 
 class SessionEvents(Protocol):
@@ -471,11 +473,11 @@ class BrokerSession:
                 if self._must_reregister:
                     thread.pause()
                     await self._register_again()
-                thread.update(
-                    self._heartbeat(),
-                    self._heartbeat_s,
-                    max(self._heartbeat_s, ANSWER_SHARE * self.lease_s),
-                )
+                if self._is_disk_dead():
+                    thread.pause()
+                else:
+                    timeout_s = max(self._heartbeat_s, ANSWER_SHARE * self.lease_s)
+                    thread.update(self._heartbeat(), self._heartbeat_s, timeout_s)
                 pause_s = aligned_delay_s(self._clock.monotonic_s(), self._heartbeat_s)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(pause_s):
@@ -483,6 +485,14 @@ class BrokerSession:
                 self._wake_heartbeat.clear()
         finally:
             thread.close()
+
+    def _is_disk_dead(self) -> bool:
+        """Whether this disk alone has hung for so long that the broker should count as missing.
+
+        The cluster then rebuilds its replicas, and its clients move to other brokers.
+        """
+        verdict = self.slow_brokers.get(self.node)
+        return verdict is not None and verdict.is_hung and self._storage.stuck_s() > DEAD_DISK_S
 
     def _heartbeat(self) -> meta.HeartbeatRequest:
         """Return the content of the next heartbeats, without their times."""

@@ -14,8 +14,9 @@ from __future__ import annotations
 
 import math
 import time
+from collections import deque
 from collections.abc import Callable, Collection, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from broker_node.cluster.view import PeerLink
@@ -23,6 +24,10 @@ from mq9.common.config.limits import BUSY_DELAY_S
 from mq9.v1 import peer_pb2 as peer
 
 PING_S: Final = 0.5
+# Short stalls hit only some pings, so the mean of the last ones counts too. Each delay is capped
+# there, or one long stall would count again after its end.
+MEAN_OF_PINGS: Final = 4
+MEAN_DELAY_S_MAX: Final = 0.3
 PINGS_PER_S_MAX: Final = 16  # A broker with many peers pings each of them less often.
 
 
@@ -32,9 +37,10 @@ class _Peer:
 
     sent_s: float = -math.inf
     is_answered: bool = True
-    # These are from the last reply. Without one, the release of the other broker may know no pings.
-    round_trip_s: float | None = None
-    commit_s: float = 0.0
+    # The last round trips without their excused parts. If there is none, the release of the other
+    # broker may know no pings.
+    delays_s: deque[float] = field(default_factory=lambda: deque(maxlen=MEAN_OF_PINGS))
+    commit_s: float = 0.0  # This and the next one are from the last reply.
     cpu_share: float = 0.0
 
 
@@ -82,17 +88,22 @@ class PeerWaits:
                 commit_s, cpu_share = self._commit_s(), self._cpu_share
                 link.send("pings", peer.Ping(is_reply=True, commit_s=commit_s, cpu_share=cpu_share))
             elif (other := self._peers.get(link)) is not None and not other.is_answered:
-                other.is_answered, other.round_trip_s = True, self._now_s() - other.sent_s
                 other.commit_s, other.cpu_share = ping.commit_s, ping.cpu_share
+                other.delays_s.append(self._delay_s(other))
+                other.is_answered = True
+
+    def _delay_s(self, other: _Peer) -> float:
+        """Return the part of the age of the latest ping that work does not excuse."""
+        excused_s = BUSY_DELAY_S * max(other.cpu_share, self._cpu_share)
+        return max(0.0, self._now_s() - other.sent_s - excused_s)
 
     def waits_s(self) -> dict[str, float]:
         """Return the present wait for each broker that has answered a ping, by name."""
-        now_s, waits_s = self._now_s(), {}
+        waits_s = {}
         for link, other in self._peers.items():
-            if other.round_trip_s is None:
+            if not other.delays_s:
                 continue
-            unanswered_s = 0.0 if other.is_answered else now_s - other.sent_s
-            excused_s = BUSY_DELAY_S * max(other.cpu_share, self._cpu_share)
-            delay_s = max(other.round_trip_s, unanswered_s) - excused_s
-            waits_s[link.node] = other.commit_s + max(0.0, delay_s)
+            unanswered_s = 0.0 if other.is_answered else self._delay_s(other)
+            mean_s = sum(min(each, MEAN_DELAY_S_MAX) for each in other.delays_s) / MEAN_OF_PINGS
+            waits_s[link.node] = other.commit_s + max(unanswered_s, other.delays_s[-1], mean_s)
         return waits_s

@@ -82,10 +82,17 @@ def slow_brokers(cluster: Cluster) -> list[str]:
     return cluster.brokers["b2"].node.stats()["slow_brokers"]
 
 
-async def freeze_often(cluster: Cluster, names=("b1",)) -> None:
+async def freeze_often(cluster: Cluster, names=("b1",), frozen_s=3.0, period_s=10.0) -> None:
     while True:
-        await asyncio.gather(*(cluster.freeze(name, 3) for name in names))
-        await cluster.pause(7)
+        await asyncio.gather(*(cluster.freeze(name, frozen_s) for name in names))
+        await cluster.pause(period_s - frozen_s)
+
+
+async def memory_mailbox(cluster: Cluster) -> str:
+    box = next(each for each in map("m{}".format, range(99)) if cluster.slot(each).primary == "b1")
+    await cluster.request("b1", Call("MAILBOX.CREATE", {"name": box, "storage": "memory"}))
+    await cluster.pause(2)
+    return box
 
 
 async def put_on_standby(cluster: Cluster) -> None:
@@ -144,6 +151,26 @@ async def test_broker_that_often_freezes_delays_nobody(cluster: Cluster) -> None
     await cluster.pause(30)
     assert await traffic.longest_gap_s(60) < 0.6
     assert not freezes.done()
+
+
+@pytest.mark.parametrize(("frozen_s", "period_s"), [(0.2, 0.43), (1, 5)])
+@simulated
+async def test_short_stalls_add_up(cluster: Cluster, frozen_s: float, period_s: float) -> None:
+    await cluster.start()
+    freezes = asyncio.create_task(freeze_often(cluster, frozen_s=frozen_s, period_s=period_s))
+    await cluster.until(lambda: is_left_out(cluster), 60)
+    assert not freezes.done()
+
+
+@simulated
+async def test_replicas_of_a_hung_disk_are_rebuilt(cluster: Cluster) -> None:
+    await cluster.start(4, commit="thread", meta_settings={"rebuild_after_s": 10})
+    box = await cluster.mailbox_at("b1")
+    cluster["b1"].disk.fsync_s = math.inf
+    await cluster.time_until_served(box, through="b2")
+    await cluster.until(lambda: all("b1" not in slot.replicas for slot in cluster.slots()), 100)
+    cluster["b1"].disk.fsync_s = FSYNC_S
+    await cluster.until(cluster.is_whole)
 
 
 @simulated
@@ -226,12 +253,24 @@ async def test_new_broker_gets_its_share_beside_a_standby(cluster: Cluster) -> N
 @simulated
 async def test_short_delay_costs_no_memory_mailbox(cluster: Cluster) -> None:
     await started(cluster)
-    box = next(each for each in map("m{}".format, range(99)) if cluster.slot(each).primary == "b1")
-    await cluster.request("b1", Call("MAILBOX.CREATE", {"name": box, "storage": "memory"}))
+    box = await memory_mailbox(cluster)
     cluster["b1"].disk.fsync_s = 0.06
     await cluster.until(lambda: slow_brokers(cluster))
     await cluster.pause(15)
     assert await cluster.send(box, "b2") is not None
+
+
+@simulated
+async def test_memory_mailbox_survives_one_long_fsync(cluster: Cluster) -> None:
+    traffic = await started(cluster)
+    box = await memory_mailbox(cluster)
+    cluster["b1"].disk.fsync_s = math.inf
+    await cluster.pause(3.5)
+    cluster["b1"].disk.fsync_s = FSYNC_S
+    await cluster.pause(8)
+    assert await cluster.send(box, "b2") is not None
+    cluster["b1"].disk.fsync_s = math.inf
+    assert await traffic.longest_gap_s(10) < 8
 
 
 # --- Nobody is sick -----------------------------------------------------------------------------------------------------
