@@ -95,7 +95,7 @@ def _version(slot: meta.Slot) -> dict[str, int]:
 
 
 def _assign(assignments: Iterator[pb.Assignment]) -> Iterator[pb.MetaCommand]:
-    """Yield at most one command with the first assignments. A later turn plans the rest."""
+    """Yield at most one command with the first assignments. A later round plans the rest."""
     if first := list(islice(assignments, ASSIGNMENTS_PER_COMMAND_MAX)):
         yield pb.MetaCommand(assign=pb.Assign(assignments=first))
 

@@ -283,7 +283,7 @@ class LeaderDuties:
             self._place_shards(group)
 
     def _propose(self, command: pb.MetaCommand) -> None:
-        """Propose a command without waiting. If it has no effect, a later turn plans it again."""
+        """Propose a command without waiting. If it has no effect, a later round plans it again."""
         command.now_ms = self._clock.real_ms()
         future = asyncio.wrap_future(self._engine.propose(command))
         self._in_flight.add(future)

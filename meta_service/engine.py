@@ -73,7 +73,7 @@ from mq9.v1 import raft_pb2 as pb
 
 log = logging.getLogger(__name__)
 
-TICK_S: Final = 0.02  # between two turns of a node that does not know when its next step is due
+TICK_S: Final = 0.02  # between iterations of a node that does not know when its next step is due
 START_TIMEOUT_S: Final = 60.0
 
 
@@ -198,7 +198,7 @@ class Engine:
         self._pending: set[Future[Any]] = {self._port}
         self._stop_requested = asyncio.Event()
         self._is_iteration_scheduled = False
-        # Starts the next turn, unless a message or a proposal comes first.
+        # Starts the next iteration, unless a message or a proposal comes first.
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
         self._was_leader = False
@@ -364,7 +364,7 @@ class Engine:
                 self._loop = runner.get_loop()
                 runner.run(self._main())
         finally:
-            # The loop did not process these requests, or their turn failed.
+            # The loop did not process these requests, or their iteration failed.
             for future in list(self._pending):
                 _fail(future, self._stopped_error())
 
@@ -418,7 +418,7 @@ class Engine:
                 await anyio.sleep(0.005)
 
     def _schedule_iteration(self) -> None:
-        """Run a turn after the callbacks that are ready, so that their messages share an fsync."""
+        """Iterate after the callbacks that are ready, so that their messages share an fsync."""
         if not self._is_iteration_scheduled:
             self._is_iteration_scheduled = True
             self._loop.call_soon(self._iterate)
@@ -605,7 +605,7 @@ class Engine:
         self._call_raft(self.raft.on_message, peer, message)
 
     def _call_raft(self, function: Callable[..., None], *arguments: object) -> None:
-        """Pass an event to Raft, and schedule the turn that sends the replies."""
+        """Pass an event to Raft, and schedule the iteration that sends the replies."""
         if self.failure is not None:
             return
         try:
@@ -821,7 +821,7 @@ class Engine:
             self._bootstrap()
 
     def _complete_barriers(self) -> None:
-        """Answer the requests whose barrier has succeeded in this turn."""
+        """Answer the requests whose barrier has succeeded in this iteration."""
         proven, self._proven_requests = self._proven_requests, []
         if any(request.reads_disk for request, _ in proven):
             self.raft.flush_state()

@@ -390,7 +390,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
         """Whether this node is a majority by itself."""
         return not self._SyncObj__otherNodes
 
-    # --- One turn ---------------------------------------------------------------------------------
+    # --- One iteration ----------------------------------------------------------------------------
 
     def tick(self) -> bool:
         """Do the work that is due. Call this after messages, after a proposal, and after `rest_s`.

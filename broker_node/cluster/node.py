@@ -528,7 +528,7 @@ class ClusterNode:
                 handle(link, fields[name])
 
     def _on_forwards(self, link: BrokerLink, forwards: Iterable[bytes]) -> None:
-        """Decode forwarded requests, which the backlog runs now or in a later turn."""
+        """Decode forwarded requests, which the backlog runs now or in a later iteration."""
         rows: list[Forward] = []
         for encoded in forwards:
             rows += read_forwards(encoded)

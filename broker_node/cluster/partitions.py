@@ -178,7 +178,7 @@ class ServedPartitions:
         self._broker.registry.unload_shard(shard, may_return=True)
 
     def _free_closed(self, closed: ref[Partition]) -> None:
-        """Free the mailboxes of a closed partition, some in each turn of the event loop.
+        """Free the mailboxes of a closed partition, some in each iteration of the event loop.
 
         The parts of a partition refer to each other, so only a full garbage collection frees them,
         which a large broker postpones (mq9/common/process/garbage.py). The mailboxes are most of

@@ -15,8 +15,8 @@ class PeerLink(Protocol):
 
     node: str
     incarnation: int
-    # A call of `flush` follows in this turn. The first message of a turn schedules that call. A
-    # sender that will flush anyway sets this before, which saves an iteration of the event loop.
+    # A call of `flush` follows in this iteration of the event loop, whose first message schedules
+    # that call. A sender that will flush anyway sets this before, which saves an iteration.
     is_flush_due: bool
 
     @property

@@ -2,7 +2,8 @@
 (commands/agent_mailboxes.py).
 
 The agent can be on any broker, because its name can differ from its mailbox. Each new agent causes
-several such lookups, so those of one turn of the event loop share one OWNER request to each broker.
+several such lookups, so those of one iteration of the event loop share one OWNER request to each
+broker.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from mq9.v1 import peer_pb2 as wire
 
 log = logging.getLogger("mq9.registry")
 
-# lookups; their callbacks run in one turn
+# lookups; their callbacks run in one iteration of the event loop
 BATCH_MAX: Final = internal_bound("cluster.owners.batch", 128)
 
 RequestFromAll = Callable[[wire.Discover, Callable[[Replies], None]], None]

@@ -1,8 +1,8 @@
 """Sends the heartbeats of this broker to the meta service, on a thread of its own.
 
-A turn of the event loop can take seconds if the broker gets little processor time. If heartbeats
-waited for it, the session would end. Then other brokers would have to open all slots of this one,
-and their sessions would end for the same reason.
+An iteration of the event loop can take seconds if the broker gets little processor time. If
+heartbeats waited for it, the session would end. Then other brokers would have to open all slots of
+this one, and their sessions would end for the same reason.
 
 The thread decides nothing: `on_reply` passes the replies on (broker_session.py). It stops sending
 while the event loop hangs, so that other brokers take over the slots. An event loop that is working
@@ -37,8 +37,8 @@ from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger("mq9.cluster")
 
-BUSY_S_MAX: Final = 15.0  # for a turn of the event loop that uses the processor
-BLOCKED_S_MAX: Final = 2.5  # for a turn that does not
+BUSY_S_MAX: Final = 15.0  # for an iteration of the event loop that uses the processor
+BLOCKED_S_MAX: Final = 2.5  # for an iteration that does not
 _WORK_S: Final = 0.001  # processor time that proves that the event loop works
 
 # Called on the thread, with a request that is about to be sent.
@@ -129,7 +129,7 @@ class HeartbeatThread:
         self._close_channel()
 
     def _is_loop_hanging(self, now_s: float) -> bool:
-        """Return whether the event loop has been stuck in one turn for too long."""
+        """Return whether the event loop has been stuck in one iteration for too long."""
         used_s = _processor_time_s(self._loop_thread)
         if used_s - self._used_s > _WORK_S:
             self._used_s, self._worked_s = used_s, now_s
@@ -220,7 +220,7 @@ def _is_from_node(failure: Exception) -> bool:
 def _processor_time_s(thread: int) -> float:
     """Return the processor time that a thread has used.
 
-    It is 0 on systems that do not report it. There, every long turn counts as blocked.
+    It is 0 on systems that do not report it. There, every long iteration counts as blocked.
     """
     clock_of = getattr(time, "pthread_getcpuclockid", None)
     return time.clock_gettime(clock_of(thread)) if clock_of is not None else 0.0

@@ -81,7 +81,7 @@ class InterestExchange:
         self._peers: dict[str, InterestPeer] = {}
         self._remote = Sublist()
         self._ended: list[RemoteSub] = []  # still in `_remote`: see `_forget`
-        self._is_update_scheduled = False  # for the end of this turn of the event loop
+        self._is_update_scheduled = False  # for the end of this iteration of the event loop
         self._is_retry_scheduled = False  # for a time when a congested link may have capacity
         self.match = self._remote.match
         self.messages_in = 0

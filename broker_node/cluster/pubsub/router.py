@@ -59,7 +59,7 @@ class ClusterRouter(CoreRouter):
         count = 0
         served: list[bytes] = []  # the queue groups in which a local member gets the message
         fanout = self.fanout
-        # A message for many subscribers is delivered in turns, and later ones must not overtake it.
+        # A message for many subscribers takes several time slices. Later ones must not overtake it.
         if fanout is not None and (found.size > AT_ONCE_MAX or fanout.waiting):
             count = self._deliver_in_slices(
                 fanout, found, Publish(subject, reply, header, payload), exclude

@@ -86,7 +86,7 @@ class RoutedSubscriptions:
         self._by_slot: defaultdict[int, dict[RoutedSubscription, None]] = defaultdict(dict)
         self._by_client: dict[int, dict[RoutedSubscription, None]] = {}
         self._unattached: dict[RoutedSubscription, None] = {}  # served by nothing
-        # The subscriptions that have received messages in this turn of the event loop.
+        # The subscriptions that have received messages in this iteration of the event loop.
         self._to_report: dict[RoutedSubscription, None] = {}
         self._timer: Cancellable | None = None
         self._is_closed = False

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from broker_node.cluster.replication.leader import Leader
 
 _WAITING_MAX: Final = limits.COMMIT_OPS_MAX // 4  # as in storage/commit.py
-# A larger entry saves nothing more, and its completions would make a long turn of the event loop.
+# A larger entry saves nothing more, and its completions would hold the event loop for long.
 _HELD_BYTES_MAX: Final = 128 * 1024
 
 

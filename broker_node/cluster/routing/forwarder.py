@@ -222,8 +222,8 @@ class Forwarder:
         self._probes: dict[int, int] = {}
         # By slot: the link to the broker that is returning the requests of the slot.
         self._returning: dict[int, PeerLink] = {}
-        # By shard: the row that collects the SENDs of this turn of the event loop. They count as
-        # in flight already. Later requests must not overtake them: see `_send_open_rows`.
+        # By shard: the row that collects the SENDs of this iteration of the event loop. They count
+        # as in flight already. Later requests must not overtake them: see `_send_open_rows`.
         self._open_rows: dict[int, SendRow] = {}
         self._shards: list[int] = []  # for each slot, the first slot of its shard
         self._timer: Cancellable | None = None
@@ -344,8 +344,8 @@ class Forwarder:
     ) -> tuple[int, list[Publish], int]:
         """Add the leading SENDs of a burst to the open rows of their shards.
 
-        The rows are sent after this turn of the event loop. The method stops at the first SEND
-        that needs the gate, must wait, or begins a burst to one mailbox.
+        The rows are sent after this iteration of the event loop. The method stops at the first
+        SEND that needs the gate, must wait, or begins a burst to one mailbox.
 
         Return the number of messages before that SEND, those of them that were not forwarded, and
         one of the `served` slots among them (NO_SLOT if there is none).

@@ -29,7 +29,7 @@ from mq9.errors import Mq9Error, error
 
 RENEW: Final = b"$mq9.IN.AGENT.RENEW"
 
-# a leader renews this many in one turn of its event loop
+# a leader renews this many in one iteration of its event loop
 _BATCH_MAX: Final = internal_bound("cluster.keepalives.batch", 500)
 
 

@@ -1,4 +1,4 @@
-"""Processes the requests of other brokers in turns, so that a flood does not hold the event loop.
+"""Processes other brokers' requests in time slices, so that a flood does not hold the event loop.
 
 Brokers apply no backpressure to requests that only wait, although starting one is work. After a
 failover, tens of thousands arrive together. In one iteration of the loop, they would keep this
@@ -31,7 +31,7 @@ Handler = Callable[[Any, Sequence[Any]], None]
 
 
 class _Part(NamedTuple):
-    """Up to ROWS_AT_ONCE rows that wait for their turn."""
+    """Up to ROWS_AT_ONCE rows that wait for a later iteration of the event loop."""
 
     handle: Handler
     rows: Sequence[Any]
@@ -39,10 +39,10 @@ class _Part(NamedTuple):
 
 @holds(for_requests="_parts")
 class LinkBacklog:
-    """The rows that wait for a turn. Those of a link keep their order, and the links alternate."""
+    """The rows that wait for a time slice. Each link keeps its order, and the links alternate."""
 
     def __init__(self, clock: Clock, hooks: LoopHooks, on_bug: Callable[[Any], None]) -> None:
-        """`on_bug` gets the link if a handler raises an exception in a later turn."""
+        """`on_bug` gets the link if a handler raises an exception in a later iteration."""
         self._now_s = clock.monotonic_s
         self._hooks = hooks
         self._on_bug = on_bug

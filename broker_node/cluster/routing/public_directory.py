@@ -134,7 +134,7 @@ class PublicMailboxLists:
             done(failure, msgspec.msgpack.encode(reply) if reply is not None else b"")
 
         request = _request.decode(body)
-        # Scans take turns by connection. The negated id is no connection of this broker.
+        # Scans run round-robin by connection. The negated id is no connection of this broker.
         self._read(request, -request.owner, on_read)
 
     def _read(

@@ -10,8 +10,8 @@
 
 The request is also repeated when the link breaks or the slot moves, so the window follows its slot
 to the next leader. These repetitions are paced, in rounds of at most REPEATS_MAX: a leader that
-opened all windows of a shard in one turn of its event loop could not renew its lease, and would
-return them all again. All FETCH requests that have waited for a leader share these rounds.
+opened all windows of a shard in one iteration of its event loop could not renew its lease, and
+would return them all again. All FETCH requests that have waited for a leader share these rounds.
 
 A window is ended by emptying `reply_to` of its request, which is then never forwarded again.
 """

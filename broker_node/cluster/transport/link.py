@@ -1,11 +1,11 @@
 """Queues the messages for one stream between two brokers, and writes them in batches.
 
-Everything that is sent in one turn of the event loop becomes one batch, which is written when the
-turn ends. While the other broker or the network does not accept it, further messages collect in the
-next batches. When the stream ends, the link drops everything that is queued.
+Everything that is sent in one iteration of the event loop becomes one batch, which is written when
+the iteration ends. While the other broker or the network does not accept it, further messages
+collect in the next batches. When the stream ends, the link drops everything that is queued.
 
 A link has two lanes, each of which keeps its order: one for replication, and one for everything
-else. If both have batches, they take turns. So large requests or replies delay an entry or its
+else. If both have batches, they alternate. So large requests or replies delay an entry or its
 acknowledgement by at most one batch, and the other way round.
 
 A batch is a serialized `PeerBatch`, but no such object is built. In protobuf, a message is only the
@@ -186,7 +186,7 @@ class BrokerLink:
         return 2 * self._others.queued_bytes > limits.PEER_QUEUE_BYTES_MAX
 
     def send(self, kind: str, message: Message) -> None:
-        """Add a message to the batch of this turn; `kind` is its field in PeerBatch.
+        """Add a message to the batch of this iteration; `kind` is its field in PeerBatch.
 
         On a closed link, this does nothing. Raises PAYLOAD_TOO_LARGE if the message does not fit
         into a batch.
@@ -235,7 +235,7 @@ class BrokerLink:
                 # Both lanes fit into one batch, which saves a write.
                 self._stream.write(replication.pop() + others.pop())
             else:
-                # The lanes take turns.
+                # The lanes alternate.
                 self._last_lane = others if self._last_lane is replication else replication
                 self._stream.write(self._last_lane.pop())
 

@@ -14,8 +14,8 @@ async def uncancelled(name: str, work: Callable[[], Coroutine[Any, Any, None]]) 
     """Run `work`, and run it again if it is cancelled although this task is not.
 
     A false cancellation has two causes. A gRPC call that ends at a certain moment raises
-    CancelledError, and so does a timeout that expires in the same turn of the event loop in which
-    the awaited result arrives.
+    CancelledError, and so does a timeout that expires in the same iteration of the event loop in
+    which the awaited result arrives.
     """
     while True:
         try:
