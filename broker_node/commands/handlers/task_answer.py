@@ -2,6 +2,9 @@
 
 An answer is a message to the task that has asked, with the generation at which it asked as a
 condition. So it can never reach a later question.
+
+The answer for a descendant is a direct request and not a note, because the person must learn if
+the default of the question came first.
 """
 
 from __future__ import annotations

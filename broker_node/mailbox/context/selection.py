@@ -1,6 +1,7 @@
 """Chooses the passages that fill the budget of a context: first the latest, then the best.
 
-It works on a ranking, and knows neither the store nor any text.
+It works on a ranking, and knows neither the store nor any text. A chosen passage excludes all
+others with the same text and role from the best ones.
 """
 
 from __future__ import annotations

@@ -371,7 +371,8 @@ class Recorder:
         """Hold a new call back while a finished tool or an answer of its branch is unused.
 
         A new response could call that tool again, and parallel agents need the time to reach their
-        records. After 5 s without progress, the task pauses.
+        records. After 5 s without progress, the task pauses. It waits longer for a call that began
+        late in its run: see `await_finished_work`.
 
         The rule spares a call that an earlier run has cancelled, and ignores work that has followed
         a void error. A call that blocks a framework's event loop ignores work from before the

@@ -168,7 +168,10 @@ def respond(request: Request, body: Mapping[str, object]) -> None:
 
 
 def respond_encoded(request: Request, payload: bytes) -> None:
-    """Reply. After a change of a stream, the client can at once use it on every broker."""
+    """Reply. After a change of a stream, the client can at once use it on every broker.
+
+    This also holds if the shard has closed meanwhile, for a hand-over or a split.
+    """
     if name_of(request) in {"STREAM.CREATE", "STREAM.UPDATE", "STREAM.DELETE"}:
         request.partition.parts[Streams].host.directory.when_known(lambda: request.respond(payload))
     else:
