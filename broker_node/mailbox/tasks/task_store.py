@@ -345,7 +345,7 @@ class TaskStore:
 
     @staticmethod
     def read_event(mailbox: Mailbox, task: bytes, generation: int) -> TaskEvent | None:
-        """Return the event with this generation, or None if it is not durable or too old.
+        """Return the event with this generation, durable or not; None if it is too old.
 
         A task keeps only its latest TASK_EVENTS_MAX events.
         """
