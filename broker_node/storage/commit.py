@@ -246,7 +246,7 @@ class GroupCommit:
         # Writes buffered replies to the sockets. The connections set this function.
         self.flush_output: Callable[[], None] = ignore_result
         # The completions of a durable commit add functions here, which run once after all of them.
-        self.after_completions: set[Callable[[], None]] = set()
+        self.after_completions: dict[Callable[[], None], None] = {}  # an ordered set
         # Receives each durable batch, after its completions.
         self.on_committed: Callable[[Batch], None] = ignore_result
         # Runs each time that a further _MANY_BYTES are durable.
@@ -454,7 +454,7 @@ class GroupCommit:
 
         complete(closed_batch.waiting, None)
         while self.after_completions:
-            self.after_completions.pop()()
+            self.after_completions.popitem()[0]()
         if not self._closed:
             self.flush_output()  # The replies go out before the loop reads more input.
 

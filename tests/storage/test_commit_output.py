@@ -23,7 +23,7 @@ def test_function_of_many_completions_runs_once_after_them() -> None:
         seen.append(len(bench.completed))
 
     for name in "ab":
-        bench.commit.then(lambda _: bench.commit.after_completions.add(write))
+        bench.commit.then(lambda _: bench.commit.after_completions.update({write: None}))
         bench.send(name)
     bench.wait_for(2)
     bench.send("c")

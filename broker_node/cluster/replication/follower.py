@@ -169,7 +169,7 @@ class Follower:
         )
         # All acknowledgements of this commit share one write, before the next commit can begin.
         link.is_flush_due = True
-        self.host.commit.after_completions.add(link.flush)
+        self.host.commit.after_completions[link.flush] = None
         link.send("acks", ack)
 
     def _reply_to_probe(self, failure: Mq9Error | None, link: PeerLink, probe: peer.Append) -> None:
