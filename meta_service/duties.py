@@ -217,6 +217,9 @@ class LeaderDuties:
             self._propose(
                 pb.MetaCommand(fence=pb.Fence(node=broker.id, incarnation=broker.incarnation))
             )
+        if self._sessions.should_resign(brokers, now_s) and self._engine.raft.connected:
+            log.warning("no broker reaches this node, so it asks another one to lead")
+            self._engine.resign()
         counted = [broker for broker in brokers if broker.id in self._cache.data_brokers]
         for broker, hold_ms in self._sessions.suspected(counted, now_s):
             self._demote(broker, hold_ms, _UNREACHABLE)

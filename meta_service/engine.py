@@ -289,6 +289,15 @@ class Engine:
         """
         return self._submit(partial(self._change_members, command, own))
 
+    def resign(self) -> None:
+        """Ask a peer to take the leadership over. Nothing happens unless one has the whole log."""
+
+        def hand_over(future: Future[None]) -> None:
+            self._call_raft(self.raft.hand_over)
+            _succeed(future, None)
+
+        self._submit(hand_over)
+
     @property
     def feature_level(self) -> int:
         """The feature level that all meta nodes support, as far as this node knows.

@@ -119,6 +119,18 @@ class Sessions:
             and self._silence_s(broker, now_s) > self.leases.session_s
         ]
 
+    def should_resign(self, brokers: Iterable[meta.Broker], now_s: float) -> bool:
+        """Whether another meta node should lead, because all brokers have fallen silent together.
+
+        The network may have cut only this node from them. Raft would keep it as the leader, and it
+        would fence a healthy cluster. If the brokers are really gone, the next leader fences them:
+        it has never heard them, so it does not resign. Call `expired` first.
+        """
+        running = [broker for broker in brokers if broker.state != meta.FENCED]
+        has_heard_any = any(broker.id in self._heartbeats for broker in running)
+        are_all_silent = all(self._silence_s(each, now_s) > self.leases.lease_s for each in running)
+        return len(running) > 1 and has_heard_any and are_all_silent
+
     def suspected(
         self, brokers: Iterable[meta.Broker], now_s: float
     ) -> list[tuple[meta.Broker, int]]:
