@@ -46,7 +46,7 @@ export PYTHONDONTWRITEBYTECODE :=
 test slow sample bounds compat check-changed stalls: export OPENBLAS_NUM_THREADS := 1
 
 .DEFAULT_GOAL := help
-.PHONY: help run hnsw models test programs slow sample bounds compat check check-changed stalls newest lint types types-native format long bench fuzz interop sdk cluster containers coverage pythons transcripts docs site site-search dist lock clean
+.PHONY: help run hnsw models test programs slow sample bounds compat check check-changed stalls newest lint types types-native format long seeds bench fuzz interop sdk cluster containers coverage pythons transcripts docs site site-search dist lock clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 22
@@ -148,6 +148,9 @@ ifeq ($(ARGS),)
 	$(MAKE) bounds ARGS="--seeds 1-3 $(PARALLEL)"
 	$(MAKE) bounds ARGS="--seeds 4-20 --suite readers"
 endif
+
+seeds: $(DEV) ## run seeds of the simulated cluster, such as ARGS="--seeds 1-200" or ARGS="--seed 7 --log"
+	$(BIN)/python -m tests.cluster.whole $(ARGS)
 
 bench: $(VENV)/.installed-dev ## measure mq9 and nats-server on this machine
 	$(BIN)/python -m bench $(ARGS)

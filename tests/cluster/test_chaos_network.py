@@ -183,15 +183,6 @@ async def test_acknowledged_messages_survive_broken_links(tmp_path: Path, networ
     await run_faults(tmp_path, network, (isolate_owner_in_cluster, block_replies_to_owner))
 
 
-@pytest.mark.slow
-async def test_messages_survive_links_in_one_direction(tmp_path: Path, network: Network) -> None:
-    await run_faults(
-        tmp_path,
-        network,
-        (block_all_from_owner, block_all_to_owner, block_meta_leader_in_one_direction),
-    )
-
-
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(

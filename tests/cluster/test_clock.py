@@ -8,8 +8,6 @@ from typing import Any
 
 import pytest
 
-from tests.cluster import faults
-from tests.cluster.fault_runs import run_faults
 from tests.cluster.processes import Cluster
 from tests.meta.cluster import until
 from tests.support.machine import Machine
@@ -104,8 +102,3 @@ async def test_clocks_change_while_the_whole_cluster_is_stopped(tmp_path: Path) 
         await cluster.settled()
         send_all(cluster, "b2")
         check_all(cluster, "b0", 2)
-
-
-async def test_acknowledged_messages_survive_faults_with_a_wrong_clock(tmp_path: Path) -> None:
-    machines = Machines(tmp_path, b0=HOUR_S)
-    await run_faults(tmp_path, [faults.kill_owner, faults.kill_meta_leader], wrap=machines.wrap)

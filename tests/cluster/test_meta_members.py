@@ -16,8 +16,6 @@ from mq9.common.net.address_book import AddressBook
 from mq9.errors import UnavailableError
 from mq9.meta.client import Access, MetaClient
 from mq9.meta.nodes import MEMBERS_FILE, MetaNodes
-from mq9.v1 import meta_pb2 as meta
-from tests.cluster.namespaces import Network, unavailable
 from tests.meta.cluster import MetaCluster, Place, until
 from tests.support.certificates import Authority
 from tests.support.ports import free_ports
@@ -97,32 +95,6 @@ async def test_broker_ignores_another_cluster_at_its_only_address(tmp_path, fore
                 ours.start("n1", "n2")
                 await wait_for_renewal(session)
             assert not (await foreign_client.view()).brokers
-
-
-async def test_broker_leaves_a_node_that_has_lost_the_others(tmp_path):
-    """The node still replies, and its watch never ends. But it learns of no further change."""
-    if reason := unavailable():
-        pytest.skip(reason)
-    with Network(["n0", "n1", "n2"]) as network:
-        places = {name: Place(host, 9423, 9323) for name, host in network.hosts.items()}
-        async with MetaCluster(
-            tmp_path / "meta", places=places, wrap=network.wrap, token="ours", **ONE_BROKER
-        ) as cluster:
-            leader = await cluster.leader()
-            async with started_session(tmp_path, cluster.address(leader), "ours") as session:
-                await wait_for_stored_members(tmp_path)
-                for other in network.hosts.keys() - {leader}:
-                    network.block(leader, other)
-                    network.block(other, leader)
-                async with cluster.client() as client:
-                    change = meta.AdminRequest(configure=meta.Configure(rebalance=False))
-                    changed_rev = (await client.admin(change)).rev
-
-                async def has_the_change():
-                    return session.rev >= changed_rev
-
-                await until("the broker to learn of the change", has_the_change)
-                await wait_for_renewal(session)
 
 
 async def test_certificate_must_contain_the_name_that_was_dialled(tmp_path):

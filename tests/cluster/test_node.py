@@ -198,14 +198,6 @@ async def test_slots_of_a_stopped_broker_move_at_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_slots_of_a_killed_broker_move(nodes: BrokerProcesses) -> None:
-    *_, c = await nodes.start("a", "b", "c")
-    await nodes.wait_until_served()
-    c.kill()
-    await nodes.wait_until_served()
-
-
-@pytest.mark.slow
 async def test_broker_without_a_lease_is_unhealthy_and_serves_nothing(
     nodes: BrokerProcesses,
 ) -> None:
@@ -288,32 +280,6 @@ async def test_broker_reports_why_it_cannot_join(nodes: BrokerProcesses) -> None
     (first,) = await nodes.start("a")
     second = nodes.make("b", peer_port=int(str(first.ready.peer).rpartition(":")[2]))
     assert "cannot listen for brokers" in str(await asyncio.to_thread(second.start_error))
-
-
-@pytest.mark.slow
-async def test_paused_broker_returns_as_another_incarnation(nodes: BrokerProcesses) -> None:
-    a, b, c = await nodes.start("a", "b", "c")
-    await nodes.wait_until_served()
-    incarnation = cluster(c)["incarnation"]
-    c.process.signal(signal.SIGSTOP)
-    await until(
-        "the others to close its links",
-        in_thread(lambda: cluster(a)["brokers_alive"] == 2 and cluster(a)["peers_up"] == ["b"]),
-    )
-    await until(
-        "the others to serve all slots",
-        in_thread(lambda: cluster(a)["slots_served"] + cluster(b)["slots_served"] == SLOTS),
-    )
-    c.process.signal(signal.SIGCONT)
-    await until(
-        "a new session",
-        in_thread(lambda: cluster(c)["incarnation"] > incarnation and cluster(c)["lease"]),
-    )
-    await until(
-        "its links",
-        in_thread(lambda: all(len(cluster(each)["peers_up"]) == 2 for each in (a, b, c))),
-    )
-    await nodes.wait_until_served()
 
 
 @pytest.mark.slow

@@ -6,7 +6,6 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-import signal
 import time
 from pathlib import Path
 
@@ -98,28 +97,6 @@ async def test_time_without_writes_after_a_killed_leader(tmp_path: Path) -> None
         judge(await load.check())
     gaps.sort()
     print(f"kill of the leader to the next write: median {gaps[10]:.3f} s, max {gaps[-1]:.3f} s")  # noqa: T201
-
-
-@pytest.mark.slow
-async def test_a_paused_leader_is_replaced_and_then_follows(tmp_path: Path) -> None:
-    async with MetaCluster(tmp_path, **STORE) as cluster:
-        await bootstrapped(cluster)
-        async with Load(cluster) as load:
-            await load.acknowledged(300)
-            leader = await cluster.leader()
-            cluster.processes[leader].signal(signal.SIGSTOP)
-            successor = await cluster.leader(other_than=leader)
-            await load.acknowledged(300)
-            cluster.processes[leader].signal(signal.SIGCONT)
-
-            async def follows() -> bool:
-                status = await cluster.status(leader)
-                return status is not None and status.role == "follower" and status.leader != leader
-
-            await until(f"{leader} to follow", follows)
-            await load.acknowledged(300)
-        assert successor != leader
-        judge(await load.check())
 
 
 @pytest.mark.slow

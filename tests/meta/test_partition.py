@@ -112,24 +112,6 @@ async def test_a_follower_without_heartbeats_wins_no_election(
         judge(await load.check())
 
 
-@pytest.mark.slow
-@pytest.mark.anyio
-async def test_a_leader_that_cannot_send_is_replaced(network: Network, tmp_path: Path) -> None:
-    async with cluster_on(network, tmp_path) as cluster:
-        await bootstrapped(cluster)
-        async with Load(cluster) as load:
-            await load.acknowledged(100)
-            leader = await cluster.leader()
-            others = [name for name in cluster.names if name != leader]
-            for other in others:
-                network.block(leader, other)
-            await load.acknowledged(200)
-            for other in others:
-                network.unblock(leader, other)
-            await has_caught_up(cluster, leader)
-        judge(await load.check())
-
-
 @pytest.mark.long
 @pytest.mark.anyio
 async def test_unstable_links_lose_nothing(network: Network, tmp_path: Path) -> None:

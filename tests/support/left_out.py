@@ -73,7 +73,6 @@ LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
         "test_deletes_make_space_on_disk_filled_by_mailbox",
     ),
     "tests/chaos/test_slow_clients.py": ("test_messages_go_to_members_that_read",),
-    "tests/cluster/test_chaos_network.py": ("test_messages_survive_links_in_one_direction",),
     "tests/cluster/test_clock.py": (
         "test_clocks_change_while_the_whole_cluster_is_stopped",
         "test_one_wrong_clock_changes_nothing",

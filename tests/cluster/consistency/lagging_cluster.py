@@ -1,4 +1,4 @@
-"""A cluster in this process whose commits take time, so that a failover can undo changes.
+"""A cluster in this process whose commits a test can hold back, and release one by one.
 
 The brokers, their routing and `ShardCommit` are real. Replication and the meta service are models.
 """
@@ -7,12 +7,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from hashlib import sha256
 from random import Random
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 
-from broker_node.base.callbacks import Done
 from broker_node.cluster.discovery.coordinator import DiscoveryCoordinator
 from broker_node.cluster.replication.shard_commit import ShardCommit, outcome_unknown
 from broker_node.cluster.routing.mailbox_router import MailboxRouter
@@ -20,7 +18,6 @@ from broker_node.dispatch.broker import Broker
 from broker_node.registry.worker import Worker
 from broker_node.storage.commit import Completion, complete
 from broker_node.storage.interface import Batch
-from mq9.errors import error
 from tests.cluster.in_process_cluster import SLOTS, ClusterBroker, InProcessCluster, StubLeader
 from tests.cluster.memory_links import MemoryLink
 
@@ -30,7 +27,6 @@ _REPLICAS_S_MAX: Final = 0.06
 
 class _Entry(NamedTuple):
     batch: Batch
-    undo: Batch
     waiting: list[Completion]
 
 
@@ -57,8 +53,7 @@ class LaggingLeader(StubLeader):
         return True
 
     def is_busy(self) -> bool:
-        """Unlike a real leader, it also holds small changes, so that the checker meets many."""
-        return len(self.pending) >= 3
+        return False
 
     def _within(self, seconds: float, step: Callable[[], None]) -> None:
         delay_s = self._cluster.random.uniform(0, seconds)
@@ -69,21 +64,16 @@ class LaggingLeader(StubLeader):
 
     def _close_batch(self) -> None:
         batch, waiting = self.commit.take()
-        self.pending.append(_Entry(batch, Batch(), waiting))
+        self.pending.append(_Entry(batch, waiting))
         self._unwritten.append(self.pending[-1])
         self._within(_DISK_S_MAX, self._write)
 
     def _write(self) -> None:
-        entry, store = self._unwritten.popleft(), self._cluster.store
-        for table, rows in entry.batch.tables.items():
-            entry.undo.update({table: {key: store.get(table, key) for key in rows}})
-        store.commit(entry.batch)
+        self._cluster.store.commit(self._unwritten.popleft().batch)
         self._within(_REPLICAS_S_MAX, self._acknowledge)
 
     def _acknowledge(self) -> None:
-        if self.is_stalled:
-            self._on_stalled()
-        else:
+        if not self.is_stalled:
             self.commit_oldest()
 
     def commit_oldest(self) -> None:
@@ -91,28 +81,11 @@ class LaggingLeader(StubLeader):
         if not self.pending:
             self.commit.release()
 
-    def _on_stalled(self) -> None:
-        """The entry stays pending until `close`."""
-
     def close(self) -> None:
-        """Stop leading. The next leader has a random prefix of the uncommitted entries."""
-        entries = list(self.pending)
-        kept = self._cluster.random.randint(0, len(entries))
-        for entry in reversed(entries[kept:]):
-            self._cluster.store.commit(entry.undo)
-        for entry in entries:
+        for entry in self.pending:
             complete(entry.waiting, outcome_unknown())
         self.pending.clear()
         self.commit.end()
-
-
-class HastyLeader(LaggingLeader):
-    """A faulty leader for the negative control: it confirms entries that no replica has."""
-
-    def _on_stalled(self) -> None:
-        for entry in list(self.pending)[: len(self.pending) - len(self._unwritten)]:
-            complete(entry.waiting, None)
-            entry.waiting.clear()
 
 
 class _WorkerOnLoop(Worker[Any]):
@@ -140,7 +113,6 @@ class LaggingBroker(ClusterBroker):
 
     def __init__(self, cluster: LaggingCluster, name: str, **settings: object) -> None:
         super().__init__(cluster, name, **settings)
-        self.broker.access.can_begin = True  # as in a cluster with a token
         background = self.broker.registry.background
         background.jobs = _WorkerOnLoop(background.jobs, cluster)
         background.texts = _WorkerOnLoop(background.texts, cluster)
@@ -160,7 +132,7 @@ class LaggingBroker(ClusterBroker):
     def _new_router(self, broker: Broker) -> MailboxRouter:
         self._coordinator = DiscoveryCoordinator(broker.registry, self, self.clock, self.loop)
         self.router = MailboxRouter(
-            broker, self, self._coordinator, self._change_access, self._on_closed
+            broker, self, self._coordinator, lambda *_: None, self._on_closed
         )
         return self.router
 
@@ -168,29 +140,18 @@ class LaggingBroker(ClusterBroker):
         partition = self.partition(int.from_bytes(key[:2]))
         return partition.durable.commit if partition is not None else None
 
-    def _change_access(self, document: str, previous: bytes, done: Done) -> None:
-        if not self.lease or previous != sha256(self.cluster.document.encode()).digest():
-            raise error("UNAVAILABLE", reason="the meta service has not accepted the change")
-        self.cluster.document = document
-        for broker in self.cluster.brokers.values():
-            if broker.lease:
-                broker.router.load_access(document)
-        done(None)
-
     def open_slot(self, slot: int) -> None:
-        leader = self.cluster.leader_class(self, self.cluster.shard(slot))
+        leader = LaggingLeader(self, self.cluster.shard(slot))
         self.commits[leader.slot] = leader
         self.router.partitions_here.open(leader)
 
 
 class LaggingCluster(InProcessCluster):
     broker_class = LaggingBroker
-    leader_class = LaggingLeader
     has_interest = True
 
     def __init__(self, seed: int, **settings: object) -> None:
         self.random = Random(seed)
-        self.document = ""  # the ACL in the meta service
         super().__init__(
             "abc", shards={range(3): "a", range(3, 6): "b", range(6, SLOTS): "c"}, **settings
         )

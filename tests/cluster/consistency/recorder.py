@@ -98,7 +98,7 @@ def _changes(calls: list[Call]) -> list[Call]:
 
 
 class Recorder:
-    def __init__(self, target: Target, seed: int, pause_s: float) -> None:
+    def __init__(self, target: Target, seed: int, pause_s: float, races: int = _RACES) -> None:
         """`pause_s` is the mean time between two races of a workload."""
         self.target = target
         self.history: list[Operation] = []
@@ -106,7 +106,7 @@ class Recorder:
         self.is_stopping = False
         self.random = Random(seed)
         self.numbers = count(1)
-        self._pause_s = pause_s
+        self._pause_s, self._races = pause_s, races
         self._scripts: dict[str, Script] = {}
 
     async def _request(self, broker: str, call: Call) -> Reply:
@@ -161,13 +161,20 @@ class Recorder:
         )
         return end_s is not None
 
+    def new_key(self, workload: Workload) -> str:
+        """The last letter keeps one name from being the prefix of another."""
+        return f"{workload.__name__}{next(self.numbers)}x"
+
+    async def add_object(self, workload: Workload, key: str) -> Script:
+        """Prepare an object, which `read_all` then reads too. Raises UnpreparedError."""
+        self._scripts[key] = await workload(self, key)
+        return self._scripts[key]
+
     async def _new_object(self, workload: Workload) -> tuple[str, Script]:
         for _ in range(_ATTEMPTS):
-            # The last letter keeps one name from being the prefix of another.
-            key = f"{workload.__name__}{next(self.numbers)}x"
+            key = self.new_key(workload)
             with suppress(UnpreparedError):
-                self._scripts[key] = await workload(self, key)
-                return key, self._scripts[key]
+                return key, await self.add_object(workload, key)
             await self.target.pause(1)
         raise AssertionError(f"{key} cannot be prepared: {self.unexpected}")
 
@@ -184,10 +191,10 @@ class Recorder:
         while not self.is_stopping:
             key, script = await self._new_object(workload)
             async with asyncio.TaskGroup() as racers:
-                for race in range(_RACES):
+                for race in range(self._races):
                     await self.target.pause(self.random.uniform(0, 2 * self._pause_s))
                     for _ in range(_RACERS):
-                        racers.create_task(self._call_any(key, script, (race + 1) / _RACES))
+                        racers.create_task(self._call_any(key, script, (race + 1) / self._races))
 
     async def _call_any(self, key: str, script: Script, progress: float) -> None:
         await self.target.pause(self.random.choice((0, 0.003, 0.08)) * self.random.random())

@@ -16,10 +16,14 @@ The product runs unchanged. Only the operating system below it is replaced:
 
 On top of it:
 
-    cluster.py    starts the servers, and has the methods that tests call
+    servers.py    hosts that run the server of a broker or of a meta node
     clients.py    NATS clients
-    faults.py     the faults from which a seed chooses
-    run.py        the run of one seed, and its checks
+    cluster.py    the methods that tests call
+    run.py        the run of one seed, and its checks. It chooses from faults.py and operations.py,
+                  and adds consumers.py and ambush.py to the workloads of ../consistency
     controls.py   past faults of the product, which the simulation must find
-    runner.py     runs each simulation in a process of its own
+    runner.py     passes the jobs of tests to a helper process (command.py, jobs.py)
+
+It has no TLS, no name server, no full or corrupt disk, no full socket buffer and no monitoring port.
+Computing takes no time, and a broker keeps its rows in memory instead of LMDB.
 """

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from itertools import count
 from typing import Any, Final, cast
 
@@ -33,7 +32,8 @@ async def pause(seconds: float) -> None:
 class Connection(asyncio.Protocol):
     """One connection to a broker. It retries nothing."""
 
-    def __init__(self, token: str, inbox: bytes) -> None:
+    def __init__(self, broker: str, token: str, inbox: bytes) -> None:
+        self.broker = broker
         self.transport: asyncio.Transport
         self.inbox = inbox
         self._token = token
@@ -95,7 +95,6 @@ class Clients:
         self.names: list[str] = []  # the brokers that workloads use
         self._connections: dict[tuple[str, str], Connection] = {}
         self._numbers = count(1)
-        self._has_sent = asyncio.Event()
 
     def now_s(self) -> float:
         """Each call gets a later time, so that the events of one turn keep their order."""
@@ -110,19 +109,11 @@ class Clients:
         if connection is None or connection.transport.is_closing():
             connection = await self.connect(broker, call.token)
             self._connections[broker, call.token] = connection
-        self._has_sent.set()
         return await connection.request(call, timeout_s)
-
-    async def next_request(self) -> None:
-        """Wait until a request is sent, but at most for a second."""
-        self._has_sent.clear()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(1):
-                await self._has_sent.wait()
 
     async def connect(self, broker: str, token: str) -> Connection:
         """Open a further connection. Raises ConnectionError."""
-        connection = Connection(token, b"_INBOX.%d" % next(self._numbers))
+        connection = Connection(broker, token, b"_INBOX.%d" % next(self._numbers))
         try:
             async with asyncio.timeout(_CONNECT_S):
                 loop = asyncio.get_running_loop()

@@ -198,8 +198,8 @@ class Cluster:
         return [slot for _, slot in sorted(newest.view.slots.items())] if newest else []
 
     def slot(self, mailbox: str) -> meta.Slot:
-        slots = self.slots()
-        return slots[slot_of(mailbox.encode(), len(slots))]
+        number = slot_of(mailbox.encode(), self._meta_settings["slots"])
+        return next((slot for slot in self.slots() if slot.slot == number), meta.Slot(slot=number))
 
     def is_whole(self) -> bool:
         """Whether all running servers are ready, and each slot is served with all replicas in sync."""
@@ -211,10 +211,12 @@ class Cluster:
         running = [host for host in self.brokers.values() if host.is_wanted]
         if not all(host.is_ready and not self.readiness(host.name) for host in running):
             return False
-        served = {slot for host in running for slot in host.node.router.partitions_here.slots}
+        served = {
+            (host.name, slot) for host in running for slot in host.node.router.partitions_here.slots
+        }
         slots = self.slots()
         return bool(slots) and all(
-            slot.slot in served and set(slot.isr) == {*slot.replicas, *slot.adding}
+            (slot.primary, slot.slot) in served and set(slot.isr) == {*slot.replicas, *slot.adding}
             for slot in slots
         )
 
@@ -273,9 +275,9 @@ class Cluster:
         """Send until a message is confirmed, and return how long that took. Fails at the limit."""
         began_s = self.now_s
         while await self.send(mailbox, through, timeout_s=2) is None:
-            where = f"{mailbox} in slot {self.slot(mailbox).slot}, through {through}"
             assert self.now_s - began_s < limit_s, (
-                f"no send was confirmed for {limit_s:g} s: {where}, {self.describe()}"
+                f"no send was confirmed for {limit_s:.1f} s: {mailbox} in slot "
+                f"{self.slot(mailbox).slot}, through {through}, {self.describe()}"
             )
             await pause(_POLL_S)
         return self.now_s - began_s

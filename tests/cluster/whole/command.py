@@ -16,9 +16,10 @@ from tests.cluster.whole import controls, system
 from tests.cluster.whole.runner import Job, Outcome
 
 
-def _seeds(text: str) -> range:
-    first, _, last = text.partition("-")
-    return range(int(first), int(last or first) + 1)
+def _seeds(text: str) -> list[int]:
+    """Parse a text like 7, 1-2000 or 3,10-12."""
+    spans = [part.split("-") for part in text.split(",")]
+    return [seed for span in spans for seed in range(int(span[0]), int(span[-1]) + 1)]
 
 
 def _arguments() -> argparse.Namespace:
@@ -33,6 +34,7 @@ def _arguments() -> argparse.Namespace:
         help="put a fault of controls.py into the product",
     )
     parser.add_argument("--scenario", metavar="MODULE:FUNCTION", help="run this instead of run.py")
+    parser.add_argument("-x", "--exit-first", action="store_true", help="stop after a failure")
     parser.add_argument("--serve", action="store_true", help=argparse.SUPPRESS)
     return parser.parse_args()
 
@@ -49,7 +51,9 @@ def _serve(run: Callable[[Job], Outcome]) -> int:
 
 def _run_seeds(run: Callable[[Job], Outcome], arguments: argparse.Namespace) -> int:
     began_s, simulated_s, failed = real_time_s(), 0.0, []
+    runs = 0
     for seed in arguments.seeds:
+        runs += 1
         job = Job.of_seed(seed)
         if arguments.scenario:
             job = Job(*arguments.scenario.split(":"), arguments={}, seed=seed)
@@ -59,9 +63,11 @@ def _run_seeds(run: Callable[[Job], Outcome], arguments: argparse.Namespace) -> 
         print(f"seed {seed}: {outcome.simulated_s:.0f} s, history {outcome.digest}, {verdict}")
         if outcome.problem:
             failed.append(seed)
+        if failed and arguments.exit_first:
+            break
     real_s, times = real_time_s() - began_s, os.times()
     print(
-        f"{len(arguments.seeds)} seeds, failed: {failed or 'none'}. Simulated {simulated_s:.0f} s in "
+        f"{runs} seeds, failed: {failed or 'none'}. Simulated {simulated_s:.0f} s in "
         f"{real_s:.1f} s ({times.children_user + times.children_system:.1f} s of CPU time): "
         f"{simulated_s / real_s / 60:.2f} hours in each minute"
     )
@@ -76,7 +82,9 @@ def main() -> int:
     system.install()
     if arguments.control:
         controls.install(arguments.control)
-    from tests.cluster.whole.jobs import run_forked  # noqa: PLC0415  # It imports the product.
+    from tests.cluster.whole.jobs import import_lazy_modules, run_forked  # noqa: PLC0415  # It imports the product.
 
+    import_lazy_modules()
+    system.hide_addresses()
     gc.freeze()
     return _serve(run_forked) if arguments.serve else _run_seeds(run_forked, arguments)

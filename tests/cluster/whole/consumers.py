@@ -34,6 +34,7 @@ class Consumers:
         self._confirmed: set[bytes] = set()
         self._done: set[bytes] = set()  # by the workers
         self._seen: set[bytes] = set()  # by the subscriber
+        self._news: set[bytes] = set()  # the subjects of core NATS that the subscriber has got
         readers = (self._work(), self._work(), self._subscribe())
         self._tasks = [asyncio.create_task(each) for each in readers]
 
@@ -58,6 +59,11 @@ class Consumers:
                 return await clients.connect(self._random.choice(clients.names), OPERATOR)
             await self._cluster.pause(0.2)
 
+    def _is_usable(self, connection: Connection) -> bool:
+        """A real client would notice by its pings that a broker is gone for ever."""
+        is_member = connection.broker in self._cluster.clients.names
+        return is_member and not connection.transport.is_closing()
+
     async def _work(self) -> None:
         def on_message(message: Delivery) -> None:
             if message.reply:  # The final reply of a window has none.
@@ -68,7 +74,7 @@ class Consumers:
             connection = await self._connect()
             inbox = connection.inbox + b".window.1"
             connection.subscribe(inbox, on_message)
-            while not connection.transport.is_closing():
+            while self._is_usable(connection):
                 connection.publish(f"$mq9.AI.MSG.FETCH.{self._box}".encode(), _WINDOW, inbox)
                 await self._cluster.pause(_REOPEN_S)
 
@@ -77,7 +83,8 @@ class Consumers:
         while True:
             connection = await self._connect()
             connection.subscribe(subject, lambda message: self._seen.add(message.payload))
-            while not connection.transport.is_closing():
+            connection.subscribe(b"news.*", lambda message: self._news.add(message.subject))
+            while self._is_usable(connection):
                 connection.publish(b"alive", b"")  # The reset reveals a broker that has rebooted.
                 await self._cluster.pause(_REOPEN_S)
 
@@ -92,5 +99,18 @@ class Consumers:
 
         await self._cluster.until(workers_have_all, _DELIVERY_S_MAX)
         await self._cluster.until(subscriber_has_all, _DELIVERY_S_MAX)
+        for broker in self._cluster.clients.names:
+            await self._check_core_nats(broker)
         for task in self._tasks:
             task.cancel()
+
+    async def _check_core_nats(self, broker: str) -> None:
+        """Each broker must know the subscription again. Core NATS may lose a message meanwhile."""
+        subject = f"news.{broker}".encode()
+        publisher = await self._cluster.clients.connect(broker, OPERATOR)
+
+        def news_arrive() -> bool:
+            publisher.publish(subject, b"")
+            return subject in self._news
+
+        await self._cluster.until(news_arrive, _DELIVERY_S_MAX)

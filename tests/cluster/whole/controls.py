@@ -28,7 +28,56 @@ class Control(NamedTuple):
         return text.replace(self.fixed, self.faulty)
 
 
-CONTROLS: Final[dict[str, Control]] = {}
+CONTROLS: Final = {
+    # A broker whose disk hung kept its shards, if it committed on a thread (a1853639e).
+    "hung_disk": Control(
+        "meta_service/duties.py",
+        "for broker in self._planner.hung_leaders:",
+        "for broker in ():",
+        seed=1148,
+        symptom="no send was confirmed",
+    ),
+    # For a moment after a meta election, `mq9 cluster transfer` imposed the change (d65f7084f).
+    "imposed_transfer": Control(
+        "meta_service/duties.py",
+        "self._planner.balancer.expect(self._cache.view.brokers, self._clock.monotonic_s())",
+        "pass",
+        seed=79,
+        symptom="a transfer has ended a lease",
+    ),
+    # A broker kept watching a meta node that had lost the other members (be3ef2b95).
+    "stale_watch": Control(
+        "broker_node/cluster/membership/broker_session.py",
+        "delta.rev == previous_rev and self.rev < self._announced_rev",
+        "False",
+        seed=185,
+        symptom="no send was confirmed",
+    ),
+    # A read or a refusal showed a change that the next leader undid (f8b17cbe5).
+    "uncommitted_read": Control(
+        "broker_node/cluster/replication/shard_commit.py",
+        "return not (is_staging or self._leader.pending or self.is_ended)",
+        "return True",
+        seed=156,
+        symptom="no order explains",
+    ),
+    # A broker repeated a change after a failover, and it ran twice (f8b17cbe5).
+    "repeated_change": Control(
+        "broker_node/cluster/routing/mailbox_router.py",
+        "    identify(request)",
+        "    pass",
+        seed=36,
+        symptom="no order explains",
+    ),
+    # A search showed a card that a failover could undo (25b6656a6).
+    "uncommitted_card": Control(
+        "broker_node/cluster/discovery/responder.py",
+        "self._registry.when_committed(request.names, on_committed)",
+        "on_committed(None)",
+        seed=174,
+        symptom="no order explains",
+    ),
+}
 
 
 def install(name: str) -> None:

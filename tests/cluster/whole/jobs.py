@@ -10,6 +10,7 @@ import os
 import pickle
 import sys
 import traceback
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -46,6 +47,19 @@ class _Log(logging.Handler):
             self.bugs.append(line)
         if self._prints:
             sys.stdout.write(line)
+
+
+def import_lazy_modules() -> None:
+    """Import once what the servers import when they start, which each job would repeat."""
+    for name in (
+        "broker_node.cluster.routing.connection_moves",
+        "broker_node.monitor.offsets",
+        "broker_node.monitor.peers",
+        "broker_node.protocols.jetstream.cluster.deliveries",
+        "broker_node.protocols.jetstream.cluster.directory_copies",
+    ):
+        with suppress(ModuleNotFoundError):  # A module that has moved only costs time.
+            import_module(name)
 
 
 def run_forked(job: Job) -> Outcome:
@@ -102,7 +116,8 @@ def _run(job: Job, scenario: Scenario, directory: str) -> Outcome:
         problems.append(f"{failure}: {cluster.describe()}")
     problem = "\n".join([*log.bugs[:3], *problems])
     digest = hashlib.sha256(repr((log.lines, results)).encode()).hexdigest()[:16]
-    return Outcome(problem, WORLD.now_s, digest, "".join(log.lines[-_LAST_LINES:] * bool(problem)))
+    output = "".join(log.lines[-_LAST_LINES:]) if problem else ""
+    return Outcome(problem, WORLD.now_s, digest, output, *results)
 
 
 def _describe(failure: BaseException) -> str:

@@ -33,6 +33,7 @@ class Operations:
             self.leave,
             self.lose_broker,
             self.replace_meta_node,
+            self.rebuild_meta_service,
         ]
 
     async def transfer(self) -> None:
@@ -60,7 +61,7 @@ class Operations:
 
     async def join(self) -> None:
         cluster = self._cluster
-        name = cluster.add_broker().name
+        name = cluster.add_broker(zone=cluster.brokers["b1"].settings.zone).name
 
         def leads() -> bool:
             return any(slot.primary == name for slot in cluster.slots())
@@ -74,12 +75,15 @@ class Operations:
         await self._cluster.until(self._cluster.is_whole)
 
     async def _spare_broker(self) -> str:
-        """Return a broker without which three with storage remain."""
+        """Return a broker with replicas, without which three brokers and all zones remain."""
         cluster = self._cluster
-        if sum(cluster.brokers[name].settings.weight > 0 for name in cluster.clients.names) <= 3:
-            cluster.add_broker()
+        name = self._random.choice(self._random.choice(cluster.slots()).isr)
+        zone = cluster.brokers[name].settings.zone
+        storing = [each for each in cluster.clients.names if cluster.brokers[each].settings.weight]
+        if len(storing) <= 3 or zone:
+            cluster.add_broker(zone=zone)
             await cluster.until(cluster.is_whole, _JOB_S_MAX)
-        return self._random.choice(self._random.choice(cluster.slots()).isr)
+        return name
 
     async def _forget_when_empty(self, name: str) -> None:
         cluster = self._cluster
@@ -116,3 +120,21 @@ class Operations:
         request = meta.MembersRequest(add=[f"{new.name}={new.machine.ip}"], remove=[old.name])
         await complete_change(cluster.admin, request, lambda _: None)
         old.stop()
+
+    async def rebuild_meta_service(self) -> None:
+        """All meta nodes lose their disks, and the brokers teach the new service what they know."""
+        cluster = self._cluster
+        hosts = cluster.running(cluster.meta_nodes)
+        if hosts != list(cluster.meta_nodes.values()):
+            return  # After a replacement, the --members of the nodes cannot found a service.
+        cluster_id = (await cluster.admin.view()).config.cluster_id
+        for host in hosts:
+            host.kill()
+            host.replace_disk()
+            host.start()
+        del cluster.admin  # This client belongs to the lost service.
+        await cluster.until(cluster.slots)
+        await change_cluster(cluster.admin, rebuild={})
+        await cluster.until(cluster.is_whole)
+        del cluster.admin
+        assert (await cluster.admin.view()).config.cluster_id == cluster_id

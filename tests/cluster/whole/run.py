@@ -3,7 +3,7 @@
 - **Consistency.** The history satisfies the table of the manual (../consistency), and each confirmed
   message reaches its consumers.
 - **Liveness.** While one broker and one meta node are sick, and after any faults have ended, each
-  slot confirms a message within SERVED_S_MAX. In the end, all replicas are in sync again.
+  slot confirms a message within a bound. In the end, all replicas are in sync again.
 - **No bugs.** No server logs an exception (jobs.py).
 """
 
@@ -16,9 +16,11 @@ from contextlib import AsyncExitStack
 from random import Random
 from typing import Final
 
-from tests.cluster.consistency import access, workloads
+from tests.cluster.consistency import access
 from tests.cluster.consistency.history import Operation, violations
-from tests.cluster.consistency.recorder import CONVERGENCE_S, Recorder
+from tests.cluster.consistency.recorder import CONVERGENCE_S, Recorder, Workload
+from tests.cluster.consistency.workloads import WORKLOADS, check, run_scripts
+from tests.cluster.whole.ambush import Ambush
 from tests.cluster.whole.cluster import Cluster
 from tests.cluster.whole.consumers import Consumers
 from tests.cluster.whole.disks import FAST_FSYNC_S
@@ -29,8 +31,11 @@ from tests.cluster.whole.servers import Host
 log = logging.getLogger("simulation")
 
 SERVED_S_MAX: Final = 20.0
+ONE_FAULT_S_MAX: Final = 12.0  # from the beginning of the fault, if it is the only one
 WHOLE_S_MAX: Final = 400.0  # A broker that was slow again and again stays out for minutes.
 _CLOUD_FSYNC_S: Final = 0.004  # Above 2 ms, a broker commits on a thread.
+# For each object. During a stall all its requests overlap, and the checker tries all their orders.
+_RACES: Final = 4
 _LONG_RUN_SHARE: Final = 0.03
 
 
@@ -38,21 +43,31 @@ async def run(cluster: Cluster, seed: int) -> list[Operation]:
     return await _Run(cluster, seed).run()
 
 
+async def run_without_faults(cluster: Cluster) -> list[Operation]:
+    """Run each script of each workload in its order, and return the history."""
+    await cluster.start()
+    recorder = Recorder(cluster.clients, 0, pause_s=0)
+    await run_scripts(recorder)
+    check(recorder)
+    return recorder.history
+
+
 class _Run:
     def __init__(self, cluster: Cluster, seed: int) -> None:
         self._cluster = cluster
+        self._first_workload = WORKLOADS[seed % len(WORKLOADS)]
         self._random = random = Random(f"run {seed}")
         self._faults = Faults(cluster, random)
         self._operations = Operations(cluster, random)
         # The clients have their own choices, so that a seed keeps its faults if their timing changes.
         self._clients_random = Random(f"clients {seed}")
-        self._recorder = Recorder(cluster.clients, seed, pause_s=random.choice((0.25, 0.5)))
+        self._recorder = Recorder(cluster.clients, seed, random.choice((0.4, 0.8)), _RACES)
         self._probes: list[str] = []  # a mailbox in each slot
 
     async def run(self) -> list[Operation]:
         cluster, random, recorder = self._cluster, self._random, self._recorder
         await self._start()
-        chosen = random.sample(workloads.WORKLOADS, 3)
+        chosen = self._choose_workloads()
         log.info("the workloads are %s", ", ".join(each.__name__ for each in chosen))
         others, consumers = [], None
         await access.begin(recorder)
@@ -73,6 +88,11 @@ class _Run:
         problems = [*recorder.unexpected, *violations(recorder.history).values()]
         assert not problems, "\n".join(problems)
         return recorder.history
+
+    def _choose_workloads(self) -> list[Workload]:
+        """Seeds take turns with the first one. Several copies of it make its rare races likelier."""
+        first = self._first_workload
+        return [first, *self._random.choice(([first] * 2, self._random.sample(WORKLOADS, 2)))]
 
     async def _start(self) -> None:
         cluster, random = self._cluster, self._random
@@ -165,23 +185,36 @@ class _Run:
         """Begin the faults one after the other, keep them for a while, and end them."""
         cluster, random = self._cluster, self._random
         must_serve = random.random() < 0.8 and has_majority and cluster.is_whole()
-        async with AsyncExitStack() as healing:
-            await cluster.clients.next_request()  # A fault should meet requests that are under way.
-            await cluster.pause(random.choice((0.001, 0.01)) * random.random())
+        ambush = await self._prepare_ambush(faults)
+        async with asyncio.TaskGroup() as requests, AsyncExitStack() as healing:
+            began_s = cluster.now_s
             for fault, host in faults:
+                if ambush is not None and host.name == ambush.victim:
+                    requests.create_task(ambush.spring())
+                    await cluster.pause(self._clients_random.uniform(0, 1.5 * ambush.commit_s))
                 log.info("FAULT %s of %s", fault.__name__, host.name)
                 await healing.enter_async_context(fault(host))
                 healing.callback(log.info, "HEALING %s", host.name)
                 await cluster.pause(spread_s * random.random() ** 2)
             await cluster.pause(random.choice((0, 1, 5)) * random.random())
             if must_serve:
-                await self._check_service(sick=[host.name for _, host in faults])
+                left_s = began_s + ONE_FAULT_S_MAX - cluster.now_s
+                limit_s = left_s if len(faults) == 1 else SERVED_S_MAX
+                await self._check_service([host.name for _, host in faults], limit_s)
 
-    async def _check_service(self, sick: Sequence[str] = ()) -> None:
+    async def _prepare_ambush(self, faults: Sequence[tuple[Fault, Host]]) -> Ambush | None:
+        victims = [host.name for _, host in faults if host.name in self._cluster.brokers]
+        if not victims:
+            return None
+        ambush = Ambush(self._cluster, self._recorder, victims[0])
+        await ambush.prepare(self._first_workload)
+        return ambush
+
+    async def _check_service(self, sick: Sequence[str] = (), limit_s: float = SERVED_S_MAX) -> None:
         """Each slot must serve through a healthy broker."""
         cluster = self._cluster
         healthy = [name for name in cluster.clients.names if name not in sick]
         async with asyncio.TaskGroup() as probes:
             for box in self._probes:
                 through = self._clients_random.choice(healthy)
-                probes.create_task(cluster.time_until_served(box, through, SERVED_S_MAX))
+                probes.create_task(cluster.time_until_served(box, through, limit_s))

@@ -41,6 +41,7 @@ class Outcome(NamedTuple):
     simulated_s: float
     digest: str  # of the log and the result, with their times
     output: str = ""  # the end of the log, if there is a problem
+    result: Any = None  # what the function has returned
 
 
 class Simulator:

@@ -1,6 +1,6 @@
 """Puts the simulation in the place of the operating system, for the rest of this process.
 
-This replaces functions of the standard library, of grpcio and of lmdb, and nothing of mq9. So the
+This replaces functions of the standard library, of grpcio and of lmdb, and no code of mq9. So the
 product needs no seams, and new code cannot bypass the simulation by reading another clock or by
 starting another thread. Call `install` before mq9 is imported, which keeps some of these functions.
 """
@@ -18,6 +18,7 @@ import threading
 import time
 from collections.abc import AsyncGenerator
 from typing import Any, Final
+from weakref import ref
 
 import anyio
 import grpc
@@ -33,6 +34,7 @@ from tests.cluster.whole.world import WORLD
 _CPU_CLOCK: Final = -1  # Computing takes no time, so this clock stands still.
 _BLOCK_BYTES: Final = 4096
 _BLOCKS: Final = 1 << 28  # of each disk, which stays empty
+_NUMBERED_PACKAGES: Final = ("broker_node", "meta_service", "mq9", "anyio", "concurrent")
 _entropy: Final = random.Random(0)
 _real_dup: Final = os.dup
 
@@ -59,6 +61,32 @@ def seed_all(seed: int) -> None:
     WORLD.random.seed(f"timing {seed}")
     _entropy.seed(f"entropy {seed}")
     random.seed(f"random {seed}")
+
+
+def hide_addresses() -> None:
+    """Number the objects that Python would hash by their address. Call it after all imports.
+
+    The address differs between processes, and with it the order of a set of such objects.
+    """
+    numbers: dict[int, int] = {}
+    kept: list[object] = []  # A new object must not inherit the number of its address.
+
+    def number_of(instance: object) -> int:
+        address = id(instance)
+        number = numbers.get(address)
+        if number is None:
+            number = numbers[address] = len(kept)
+            is_weak = hasattr(instance, "__weakref__")  # Then the product may rely on its end.
+            kept.append(ref(instance, lambda _: numbers.pop(address)) if is_weak else instance)
+        return number
+
+    kinds = [object]
+    while kinds:
+        kind = kinds.pop()
+        kinds += type.__subclasses__(kind)
+        is_ours = str(kind.__module__).startswith(_NUMBERED_PACKAGES)
+        if is_ours and kind.__hash__ is object.__hash__:
+            kind.__hash__ = number_of
 
 
 def _replace(module: object, **replacements: object) -> None:

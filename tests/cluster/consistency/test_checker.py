@@ -1,9 +1,7 @@
-"""Histories of a cluster in this process satisfy the table of the manual, and false ones do not."""
+"""The workloads cover the table of the manual, and the checker rejects false histories."""
 
 from __future__ import annotations
 
-import logging
-from contextlib import closing
 from dataclasses import replace
 
 import pytest
@@ -11,19 +9,14 @@ import pytest
 from broker_node.commands.request import Effect
 from tests.broker.changes import ROWS
 from tests.cluster.consistency import table
-from tests.cluster.consistency.history import ALWAYS, Operation, violations, was
-from tests.cluster.consistency.in_process import InProcessTarget
-from tests.cluster.consistency.lagging_cluster import HastyLeader
-from tests.cluster.consistency.mailboxes import log
-from tests.cluster.consistency.recorder import Recorder
+from tests.cluster.consistency.history import ALWAYS, PORCUPINE, Operation, violations, was
 from tests.cluster.consistency.workloads import (
     NOT_CHECKED,
     WORKLOADS,
-    check,
-    run_races,
-    run_scripts,
 )
 from tests.cluster.processes import DEFAULT_TIMES
+from tests.cluster.whole.runner import Job, shared_simulator
+from tests.interop.programs import prepare
 
 pytestmark = pytest.mark.slow
 
@@ -31,22 +24,10 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def scripted() -> list[Operation]:
     """A history without races and faults."""
-    with closing(InProcessTarget(0)) as target:
-        recorder = Recorder(target, 0, pause_s=0)
-        target.run(run_scripts(recorder))
-    check(recorder)
-    return recorder.history
-
-
-@pytest.mark.parametrize(
-    "seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 21))]
-)
-def test_history_with_faults(seed: int, caplog: pytest.LogCaptureFixture) -> None:
-    with closing(InProcessTarget(seed)) as target:
-        recorder = Recorder(target, seed, pause_s=0.15)
-        target.run(run_races(recorder, target.strike))
-    check(recorder)
-    assert not [each for each in caplog.records if each.levelno >= logging.ERROR]
+    prepare(PORCUPINE)
+    outcome = shared_simulator().run(Job("tests.cluster.whole.run", "run_without_faults", {}, 1))
+    assert not outcome.problem, outcome.problem
+    return outcome.result
 
 
 def test_table_has_each_command_once() -> None:
@@ -98,16 +79,3 @@ def test_change_without_a_reply_counts_at_most_once() -> None:
             Operation(key, "read", was(count=second), 4, 5),
         ]
     assert violations(history).keys() == {"twice", "undone"}
-
-
-def test_leader_that_confirms_too_early_fails() -> None:
-    async def faults() -> None:
-        for _ in range(20):
-            await target.pause(0.3)
-            await target.fail_over()
-
-    with closing(InProcessTarget(1)) as target:
-        target.cluster.leader_class = HastyLeader
-        recorder = Recorder(target, 1, pause_s=0.15)
-        target.run(recorder.race_during(faults(), [log] * 3))
-    assert violations(recorder.history)
