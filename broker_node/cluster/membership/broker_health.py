@@ -109,7 +109,7 @@ class BrokerHealth:
             },
             takeover_s=self._takeover_s(),
             is_stopping=self.is_stopping,
-            stalled_slots=sum(len(leader.shard) for leader in leaders if leader.is_stalled()),
+            stalled_slots=sum(len(each.shard) for each in leaders if each.confirms_nothing()),
         )
         for name, verdict in self._session.slow_brokers.items():
             report.slow_brokers.add(

@@ -754,6 +754,11 @@ class Leader:
         now_s = self.host.now_s()
         return now_s - self._oldest_pending_s(now_s) > UNCOMMITTED_S_MAX
 
+    def confirms_nothing(self) -> bool:
+        """Like `is_stalled`, but also if a hung commit keeps changes from becoming an entry."""
+        is_behind_hung_commit = self.host.commit.stuck_s() > UNCOMMITTED_S_MAX
+        return self.is_stalled() or (is_behind_hung_commit and not self.commit.is_idle)
+
     def _choose_log_length(self) -> None:
         """Keep a long log while it has all entries that a lagging replica lacks.
 
