@@ -77,6 +77,14 @@ CONTROLS: Final = {
         seed=174,
         symptom="no order explains",
     ),
+    # A list of mailboxes showed a removal that a failover could undo (c9617ad42).
+    "uncommitted_list": Control(
+        "broker_node/cluster/routing/public_directory.py",
+        "commits.add(partition.durable.commit)",
+        "pass",
+        seed=450,
+        symptom="no order explains",
+    ),
 }
 
 
