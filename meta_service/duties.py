@@ -156,7 +156,7 @@ class Planner:
             condition = slow[shard.primary]
             if condition.is_hung:
                 continue  # It is demoted.
-            is_planned = balancer.hand_over(shard, to, now_s)
+            is_planned = condition.can_hand_over and balancer.hand_over(shard, to, now_s)
             if not is_planned and condition.is_severe:
                 imposed.append(_transfer(shard, to))
         return imposed

@@ -44,6 +44,7 @@ SEVERE_S: Final = 0.2  # From this excess on, each second of being late adds a s
 DEBT_S_MAX: Final = 4.5
 STALL_DEBT_S_MAX: Final = 3.0  # the most that one stall adds
 SEVERE_DEBT_S: Final = 4.0  # See `Condition.is_severe`.
+_HAND_OVER_WAIT_S_MAX: Final = 1.0  # See `Condition.can_hand_over`.
 _REPORT_AGE_S: Final = 1.5  # A wait can be so old when a ping and a heartbeat have brought it here.
 REPAID_PER_S: Final = 0.15  # So a slow broker needs 30 good seconds.
 _WELL_AGAIN: Final = 0.5  # A slow broker is on time only below this fraction of the excess.
@@ -78,6 +79,11 @@ class Condition:
     def is_severe(self) -> bool:
         """Whether the broker delays its clients more than an imposed change of leader would."""
         return self.severe_debt_s >= SEVERE_DEBT_S
+
+    @property
+    def can_hand_over(self) -> bool:
+        """Whether a hand-over, which needs several commits, could end before it times out."""
+        return not self.is_severe or self.wait_s < _HAND_OVER_WAIT_S_MAX
 
 
 class Health:
