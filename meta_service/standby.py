@@ -86,11 +86,13 @@ class Standby:
             and working(shard.replicas) >= view.config.min_in_sync
         }
         with_memory = {view.slots[slot].primary for slot in kept}
-        return [
-            view.brokers[name]
-            for name in sorted(leaders)
-            if name not in with_memory or self._health.slow[name].wait_s >= MEMORY_PATIENCE_S
-        ]
+
+        def deserves_patience(name: str) -> bool:
+            condition = self._health.slow[name]
+            is_brief = condition.wait_s < MEMORY_PATIENCE_S and not condition.is_severe
+            return name in with_memory and is_brief
+
+        return [view.brokers[name] for name in sorted(leaders) if not deserves_patience(name)]
 
     def _healthy_quorum(self, shard: meta.Slot) -> list[str]:
         """Return the healthy members of the in-sync set if they are enough; otherwise none."""

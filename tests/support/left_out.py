@@ -73,10 +73,7 @@ LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
         "test_deletes_make_space_on_disk_filled_by_mailbox",
     ),
     "tests/chaos/test_slow_clients.py": ("test_messages_go_to_members_that_read",),
-    "tests/cluster/test_clock.py": (
-        "test_clocks_change_while_the_whole_cluster_is_stopped",
-        "test_one_wrong_clock_changes_nothing",
-    ),
+    "tests/cluster/test_clock.py": ("test_clocks_change_while_the_whole_cluster_is_stopped",),
     "tests/cluster/test_elections.py": ("test_old_copy_of_a_volume_does_not_erase_the_others",),
     "tests/cluster/test_isolation.py": ("test_broker_without_the_meta_service_redirects_clients",),
     "tests/cluster/test_jobs_processes.py": ("test_many_leases_do_not_block_a_split",),

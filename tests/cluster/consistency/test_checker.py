@@ -15,7 +15,7 @@ from tests.cluster.consistency.workloads import (
     WORKLOADS,
 )
 from tests.cluster.processes import DEFAULT_TIMES
-from tests.cluster.whole.runner import Job, shared_simulator
+from tests.cluster.whole.runner import Job, run_shared
 from tests.interop.programs import prepare
 
 pytestmark = pytest.mark.slow
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 def scripted() -> list[Operation]:
     """A history without races and faults."""
     prepare(PORCUPINE)
-    outcome = shared_simulator().run(Job("tests.cluster.whole.run", "run_without_faults", {}, 1))
+    outcome = run_shared(Job("tests.cluster.whole.run", "run_without_faults", {}, 1))
     assert not outcome.problem, outcome.problem
     return outcome.result
 

@@ -274,10 +274,12 @@ class Cluster:
     async def time_until_served(self, mailbox: str, through: str, limit_s: float = 60) -> float:
         """Send until a message is confirmed, and return how long that took. Fails at the limit."""
         began_s = self.now_s
-        while await self.send(mailbox, through, timeout_s=2) is None:
+        while True:
+            is_confirmed = await self.send(mailbox, through, timeout_s=2) is not None
             assert self.now_s - began_s < limit_s, (
                 f"no send was confirmed for {limit_s:.1f} s: {mailbox} in slot "
                 f"{self.slot(mailbox).slot}, through {through}, {self.describe()}"
             )
+            if is_confirmed:
+                return self.now_s - began_s
             await pause(_POLL_S)
-        return self.now_s - began_s

@@ -29,6 +29,14 @@ class Control(NamedTuple):
 
 
 CONTROLS: Final = {
+    # This one was never in the product. It shows that the checks notice a lost message.
+    "early_confirmation": Control(
+        "broker_node/cluster/replication/leader.py",
+        "        for replica in self._members:\n            if replica.match_offset <= self.committed:",
+        "        for replica in ():\n            if replica.match_offset <= self.committed:",
+        seed=3,
+        symptom="no order explains",
+    ),
     # A broker whose disk hung kept its shards, if it committed on a thread (a1853639e).
     "hung_disk": Control(
         "meta_service/duties.py",

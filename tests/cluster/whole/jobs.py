@@ -26,11 +26,12 @@ from tests.cluster.whole.world import WORLD, Machine, Process, Thread
 
 _LIMIT_S: Final = 3600.0  # of simulated time
 _LAST_LINES: Final = 200  # of the log of a failed job
+_DATA_LOSS: Final = "no replica has the newest acknowledged changes"
 _IN_MEMORY: Final = Path("/dev/shm")  # noqa: S108  # Each job gets a private folder in it.
 
 
 class _Log(logging.Handler):
-    """The log of all hosts. An exception in it is a bug, and fails the job."""
+    """The log of all hosts. An exception, a critical error or a report of lost data fails the job."""
 
     def __init__(self, cluster: Cluster, directory: str, *, prints: bool) -> None:
         super().__init__()
@@ -43,7 +44,8 @@ class _Log(logging.Handler):
         line = f"{WORLD.now_s:10.6f} {host:<4} {record.levelname:<7} {text}\n"
         self._cluster.logs.append((host, record))
         self.lines.append(line)
-        if record.exc_info and record.levelno >= logging.ERROR:
+        is_exception = record.exc_info and record.levelno >= logging.ERROR
+        if is_exception or record.levelno >= logging.CRITICAL or _DATA_LOSS in text:
             self.bugs.append(line)
         if self._prints:
             sys.stdout.write(line)

@@ -69,10 +69,20 @@ class Simulator:
 
 
 @cache
-def shared_simulator() -> Simulator:
+def _shared_simulator() -> Simulator:
     simulator = Simulator()
     atexit.register(simulator.close)
     return simulator
+
+
+def run_shared(job: Job) -> Outcome:
+    """Run a job in the helper process that all tests share."""
+    try:
+        return _shared_simulator().run(job)
+    except BaseException:  # After a timeout, the next test would get the outcome of this one.
+        _shared_simulator().close()
+        _shared_simulator.cache_clear()
+        raise
 
 
 def simulated(scenario: Scenario) -> Callable[..., None]:
@@ -85,12 +95,7 @@ def simulated(scenario: Scenario) -> Callable[..., None]:
     def test(**arguments: Any) -> None:
         seed = int(os.environ.get("MQ9_SIMULATION_SEED", "1"))
         job = Job(scenario.__module__, scenario.__name__, arguments, seed)
-        try:
-            outcome = shared_simulator().run(job)
-        except BaseException:  # After a timeout, the next test would get the outcome of this one.
-            shared_simulator().close()
-            shared_simulator.cache_clear()
-            raise
+        outcome = run_shared(job)
         sys.stdout.write(outcome.output)
         assert not outcome.problem, outcome.problem
 

@@ -80,7 +80,9 @@ class Host:
         try:
             asyncio.run(self._serve())
         except (OSError, Mq9Error) as failure:
-            log.warning("the server exits: %s", failure)
+            # A start can be refused, for example while the old session lasts, and is repeated.
+            level = logging.CRITICAL if self.is_ready else logging.WARNING
+            log.log(level, "the server exits: %s", failure)
         finally:
             self.is_ready = False
             self.process.kill()

@@ -260,8 +260,9 @@ async def test_short_delay_costs_no_memory_mailbox(cluster: Cluster) -> None:
     assert await cluster.send(box, "b2") is not None
 
 
+@pytest.mark.parametrize("fsync_s", [math.inf, 3])
 @simulated
-async def test_memory_mailbox_survives_one_long_fsync(cluster: Cluster) -> None:
+async def test_memory_mailbox_survives_one_long_fsync(cluster: Cluster, fsync_s: float) -> None:
     traffic = await started(cluster)
     box = await memory_mailbox(cluster)
     cluster["b1"].disk.fsync_s = math.inf
@@ -269,8 +270,9 @@ async def test_memory_mailbox_survives_one_long_fsync(cluster: Cluster) -> None:
     cluster["b1"].disk.fsync_s = FSYNC_S
     await cluster.pause(8)
     assert await cluster.send(box, "b2") is not None
-    cluster["b1"].disk.fsync_s = math.inf
+    cluster["b1"].disk.fsync_s = fsync_s
     assert await traffic.longest_gap_s(10) < 8
+    assert not leads(cluster)
 
 
 # --- Nobody is sick -----------------------------------------------------------------------------------------------------

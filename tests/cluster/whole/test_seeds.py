@@ -8,12 +8,12 @@ import pytest
 
 from tests.cluster.consistency.history import PORCUPINE
 from tests.cluster.whole.controls import CONTROLS
-from tests.cluster.whole.runner import Job, Simulator, shared_simulator
+from tests.cluster.whole.runner import Job, Simulator, run_shared
 from tests.interop.programs import prepare
 
 pytestmark = pytest.mark.slow
 
-_IN_CI = "hung_disk"
+_IN_CI = ("hung_disk", "early_confirmation")  # one for liveness, and one for consistency
 # A change of the product shifts the timing of a seed, so a control gets its faults with several.
 _TIMINGS = 30
 
@@ -31,14 +31,14 @@ def checker() -> None:
 )
 def test_seeds_find_no_fault(seeds: range) -> None:
     for seed in seeds:
-        outcome = shared_simulator().run(Job.of_seed(seed))
+        outcome = run_shared(Job.of_seed(seed))
         replay = f"python -m tests.cluster.whole --seed {seed} --log"
         assert not outcome.problem, f"{replay}\n{outcome.output}{outcome.problem}"
 
 
 def test_seed_has_the_same_history_in_another_process(monkeypatch: pytest.MonkeyPatch) -> None:
     job = Job.of_seed(2)
-    first = shared_simulator().run(job)
+    first = run_shared(job)
     monkeypatch.setenv("PYTHONHASHSEED", "123")
     with closing(Simulator()) as other:
         assert other.run(job._replace(seed=3)).digest != first.digest
@@ -51,7 +51,8 @@ def test_controls_fit_the_source() -> None:
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.long] * (name != _IN_CI)) for name in CONTROLS]
+    "name",
+    [pytest.param(name, marks=[pytest.mark.long] * (name not in _IN_CI)) for name in CONTROLS],
 )
 def test_past_fault_is_found(name: str) -> None:
     control = CONTROLS[name]
@@ -59,4 +60,4 @@ def test_past_fault_is_found(name: str) -> None:
     with closing(Simulator(name)) as faulty:
         finding = next((job for job in jobs if control.symptom in faulty.run(job).problem), None)
     assert finding is not None
-    assert not shared_simulator().run(finding).problem
+    assert not run_shared(finding).problem

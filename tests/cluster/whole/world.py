@@ -10,7 +10,7 @@ Threads are never preempted. So the simulation finds races between waits, but no
 from __future__ import annotations
 
 import logging
-from asyncio import AbstractEventLoop, _set_running_loop
+from asyncio import AbstractEventLoop, _enter_task, _leave_task, _set_running_loop, current_task
 from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import count
@@ -98,7 +98,13 @@ class Thread:
                 WORLD.now_s = until_s  # Nothing else happens meanwhile, which saves two switches.
                 return
             WORLD.at(until_s, self.resume, self._wait)
+        # From Python 3.14 on, the current task belongs to the real thread, which all of these share.
+        task = current_task(self.loop) if self.loop is not None else None
+        if task is not None:
+            _leave_task(task.get_loop(), task)
         WORLD.scheduler.switch()
+        if task is not None:
+            _enter_task(task.get_loop(), task)
 
     def wake(self) -> None:
         WORLD.after(WAKE_S, self.resume, self._wait)
