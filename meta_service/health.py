@@ -38,16 +38,20 @@ from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger(__name__)
 
+# When a broker is late. The *excess* is its wait minus that of its peers.
 FACTOR: Final = 3.0
 EXCESS_S_MIN: Final = 0.025  # Healthy disks and links differ by less.
+_WELL_AGAIN: Final = 0.5  # A slow broker is on time only below this fraction of these limits.
+
+# How the debt changes.
 SEVERE_S: Final = 0.2  # From this excess on, each second of being late adds a second of debt.
 DEBT_S_MAX: Final = 4.5
+REPAID_PER_S: Final = 0.15  # So a slow broker needs 30 good seconds.
 STALL_DEBT_S_MAX: Final = 3.0  # the most that one stall adds
+_REPORT_AGE_S: Final = 1.5  # A wait can be so old when a ping and a heartbeat have brought it here.
 SEVERE_DEBT_S: Final = 4.0  # See `Condition.is_severe`.
 _HAND_OVER_WAIT_S_MAX: Final = 1.0  # See `Condition.can_hand_over`.
-_REPORT_AGE_S: Final = 1.5  # A wait can be so old when a ping and a heartbeat have brought it here.
-REPAID_PER_S: Final = 0.15  # So a slow broker needs 30 good seconds.
-_WELL_AGAIN: Final = 0.5  # A slow broker is on time only below this fraction of the excess.
+
 # A broker can be well only because it leads nothing. If it relapses within HOLD_S_MAX, it stays
 # slow for at least the first time, and twice as long after each further relapse.
 HOLD_S_MIN: Final = 60.0
@@ -174,6 +178,7 @@ def _compare(condition: Condition, wait_s: float, peers_wait_s: float, passed_s:
 
     condition.late_s += passed_s
     condition.wait_s, condition.peers_wait_s = wait_s, peers_wait_s
+    # A wait that is as long as the whole time of being late began with it, and is one stall.
     is_one_stall = wait_s + _REPORT_AGE_S >= condition.late_s
     if is_one_stall and condition.late_s > STALL_DEBT_S_MAX:
         return
