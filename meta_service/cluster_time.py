@@ -24,7 +24,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from mq9.common.base.clock import Clock, SystemClock
+from mq9.common.base.clock import SMALL_MS, Clock, SystemClock
 from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger(__name__)
@@ -107,6 +107,8 @@ class ClusterTime:
             self._have_most_reported = is_majority or now_s - self._first_s >= REPORTS_S
         if not self._is_settled:
             self._settle()
+        elif not is_new:
+            self._undo_delay(request, now_s)
         if is_new or now_s - self._update_s >= UPDATE_S:
             self._update(now_s, members)
 
@@ -133,6 +135,21 @@ class ClusterTime:
             # Until more clocks can be compared, assume that no time has passed since the last save.
             self._set(max(broker.saved or 0.0 for broker in known))
         self._is_settled = bool(exact) or self._have_most_reported
+
+    def _undo_delay(self, request: meta.HeartbeatRequest, now_s: float) -> None:
+        """Advance the broker time, if it was taken from a heartbeat that had been delayed.
+
+        After a partition, the first heartbeats can be seconds old. Their brokers have given up on
+        the replies, so their next heartbeats still have the right time.
+        """
+        broker = self._brokers[request.node]
+        was_exact = broker.saved == broker.guess
+        if self._steady is None or not was_exact or len(broker.clocks) == SAMPLES:
+            return
+        noticeable_ms = self._steady.wall_ms() - now_s * 1000 + SMALL_MS
+        offset_ms = request.time_ms - request.time_doubt_ms - now_s * 1000
+        if broker.guess <= noticeable_ms < offset_ms:
+            self._set(offset_ms)
 
     def _set(self, offset_ms: float) -> None:
         """Continue the broker time from this offset."""

@@ -64,6 +64,21 @@ def test_wrong_clock_of_first_broker_is_harmless() -> None:
     assert leader.beat(1) == (HOUR_MS, 0)
 
 
+def test_delayed_first_heartbeat_does_not_set_the_time_back() -> None:
+    leader = Leader(0, 0, 0)
+    for name in leader.clocks:
+        leader.heartbeat(name, late_ms=1400, time_ms=leader.now_ms() - 1400)
+    assert leader.heartbeat("b2", time_ms=leader.now_ms())[0] == 0
+    assert leader.beat(2) == (0, 0)
+
+
+def test_broker_that_was_ahead_at_first_does_not_advance_the_time() -> None:
+    leader = Leader(0, 0, 0)
+    leader.heartbeat("b1", time_ms=leader.now_ms())
+    for _ in range(3):
+        assert leader.heartbeat("b2", time_ms=leader.now_ms() + HOUR_MS)[0] == 0
+
+
 def test_new_leader_continues_the_time_of_the_brokers() -> None:
     """Its own clock and that of the first broker are wrong."""
     leader = Leader(DAY_MS, 0, 0, own_ms=-DAY_MS)
