@@ -10,7 +10,7 @@ from broker_node.commands.request import Request, id_in
 from broker_node.commands.task_names import task_in
 from broker_node.mailbox.tasks.erasure import STEP_ROWS
 from mq9.common.config.features import TASK_LABELS
-from mq9.errors import NotFound, error
+from mq9.errors import NotFound, NotLoaded, error
 
 
 def handle(request: Request) -> None:
@@ -44,6 +44,12 @@ def delete(request: Request, task_id: bytes, done: Done, *, request_id: bytes = 
     """Delete a task in steps. Raises an Mq9Error before any change if that is not possible now."""
     partition, tasks, mailbox = request.partition, request.partition.tasks, request.mailbox()
     task = tasks.get(mailbox, task_id)
+    if task.record.has_ended and not tasks.store.has_durable_events(mailbox, task):
+        # It has ended while this scan waited. The erasure would be put off until after the reply.
+        commit = mailbox.backend.commit
+        yield NotLoaded(lambda resume, _account: commit.then(resume))
+        mailbox = request.mailbox()
+        task = tasks.get(mailbox, task_id)
     if not task.record.has_ended:
         raise error("INVALID_REQUEST", reason="the task has not ended; cancel it first")
     tasks.cleanups.check_ended(mailbox, task)

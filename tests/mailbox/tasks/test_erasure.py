@@ -1,10 +1,12 @@
 """After TASK.DELETE, no row of the store contains data of the task."""
 
+from contextlib import closing
+
 import pytest
 
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.records import pack_message, unpack_message
-from mq9.testing.broker import header_block
+from mq9.testing.broker import InProcessBroker, header_block
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.commands import send
 from tests.mailbox.tasks.journals import REFUND, report
@@ -165,3 +167,14 @@ def test_delete_reaches_an_old_copy_of_a_delayed_task(desk):
     good(desk.call("CANCEL", task))
     erase(desk, task)
     assert desk.info("talk")["messages"] == kept > 0
+
+
+def test_task_that_ends_while_its_deletion_waits_is_gone_at_the_reply():
+    with closing(InProcessBroker()) as broker:
+        client = broker.client()
+        good(client.command("MAILBOX.CREATE", {"name": "box"}))
+        path = "box." + good(client.send("box", b"job", task="new"))["task"]
+        client.publish(f"TASK.SIGNAL.{path}", {"name": "note"})  # DELETE waits for this commit.
+        broker.broker.commit.then(lambda _: client.publish(f"TASK.CANCEL.{path}"))
+        good(client.command(f"TASK.DELETE.{path}"))
+        assert client.command(f"TASK.GET.{path}")["code"] == "TASK_NOT_FOUND"
