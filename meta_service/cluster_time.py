@@ -34,6 +34,8 @@ WRONG_MS: Final = 5000  # more than clocks that are synchronized ever differ
 UPDATE_S: Final = 0.25  # between two looks at all clocks
 # If most brokers have not reported after this time, the cluster uses the time of those that have.
 REPORTS_S: Final = 30.0
+# A delay is undone only so soon after the first heartbeat. Later, the step would shorten leases.
+_UNDO_S: Final = 2.0
 
 
 class Times(NamedTuple):
@@ -144,7 +146,7 @@ class ClusterTime:
         """
         broker = self._brokers[request.node]
         was_exact = broker.saved == broker.guess
-        if self._steady is None or not was_exact or len(broker.clocks) == SAMPLES:
+        if self._steady is None or not was_exact or now_s - self._first_s > _UNDO_S:
             return
         noticeable_ms = self._steady.wall_ms() - now_s * 1000 + SMALL_MS
         offset_ms = request.time_ms - request.time_doubt_ms - now_s * 1000

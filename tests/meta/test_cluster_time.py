@@ -72,6 +72,13 @@ def test_delayed_first_heartbeat_does_not_set_the_time_back() -> None:
     assert leader.beat(2) == (0, 0)
 
 
+def test_time_that_has_been_in_use_is_not_advanced() -> None:
+    leader = Leader(0, 0, 0)
+    leader.heartbeat("b1", late_ms=1400, time_ms=leader.now_ms() - 1400)
+    leader.clock.advance(60)
+    assert leader.heartbeat("b1", time_ms=leader.now_ms())[0] == -1400
+
+
 def test_broker_that_was_ahead_at_first_does_not_advance_the_time() -> None:
     leader = Leader(0, 0, 0)
     leader.heartbeat("b1", time_ms=leader.now_ms())

@@ -17,6 +17,7 @@ import sys
 import threading
 import time
 from collections.abc import AsyncGenerator
+from contextlib import suppress
 from typing import Any, Final
 from weakref import ref
 
@@ -86,7 +87,8 @@ def hide_addresses() -> None:
         kinds += type.__subclasses__(kind)
         is_ours = str(kind.__module__).startswith(_NUMBERED_PACKAGES)
         if is_ours and kind.__hash__ is object.__hash__:
-            kind.__hash__ = number_of
+            with suppress(TypeError):  # Some types that are written in C look like those in Python.
+                kind.__hash__ = number_of
 
 
 def _replace(module: object, **replacements: object) -> None:
