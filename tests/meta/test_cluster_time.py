@@ -79,7 +79,7 @@ def test_time_that_has_been_in_use_is_not_advanced() -> None:
     assert leader.heartbeat("b1", time_ms=leader.now_ms())[0] == -1400
 
 
-def test_broker_that_was_ahead_at_first_does_not_advance_the_time() -> None:
+def test_broker_that_is_always_ahead_changes_nothing() -> None:
     leader = Leader(0, 0, 0)
     leader.heartbeat("b1", time_ms=leader.now_ms())
     for _ in range(3):

@@ -169,7 +169,7 @@ def test_delete_reaches_an_old_copy_of_a_delayed_task(desk):
     assert desk.info("talk")["messages"] == kept > 0
 
 
-def test_task_that_ends_while_its_deletion_waits_is_gone_at_the_reply():
+def test_task_that_has_just_ended_is_gone_at_the_reply():
     with closing(InProcessBroker()) as broker:
         client = broker.client()
         good(client.command("MAILBOX.CREATE", {"name": "box"}))
