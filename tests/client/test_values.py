@@ -122,20 +122,20 @@ def test_value_without_a_form_in_json_names_its_place() -> None:
 
 
 @pytest.mark.parametrize(
-    "value",
+    ("value", "encoded"),
     [
-        b"\xff\x00",
-        bytearray(b"text"),
-        memoryview(b"text"),
-        {3, 1},
-        frozenset("ab"),
-        {"a": [{(1, b"x")}]},
-        {b"key": 1},
+        (b"\xff\x00", b'"/wA="'),
+        (bytearray(b"text"), b'"dGV4dA=="'),
+        (memoryview(b"text"), b'"dGV4dA=="'),
+        ({3, 1}, b"[1,3]"),
+        (frozenset("ab"), b'["a","b"]'),
+        ({"a": [{(1, b"x")}]}, b'{"a":[[[1,"eA=="]]]}'),
+        ({b"key": 1}, b'{"a2V5":1}'),
     ],
 )
-def test_sets_and_bytes_are_encoded_with_a_warning(value: Any) -> None:
+def test_sets_and_bytes_are_encoded_with_a_warning(value: Any, encoded: bytes) -> None:
     with pytest.warns(DeprecationWarning, match="JSON with (a set|bytes)") as caught:
-        assert encode_json(value, "result") == msgspec.json.encode(value)
+        assert encode_json(value, "result") == encoded
     assert {each.filename for each in caught} == {__file__}
 
 
