@@ -73,26 +73,28 @@ class Standby:
         `kept` are the slots with memory mailboxes.
         """
         view = self._view
-        hung = {name for name, condition in self._health.slow.items() if condition.is_hung}
-
-        def working(names: Iterable[str]) -> int:
-            return sum(name not in hung and view.is_serving(name) for name in names)
-
-        leaders = {
-            shard.primary
-            for shard in view.shards()
-            if shard.primary in hung
-            and working(shard.isr)
-            and working(shard.replicas) >= view.config.min_in_sync
-        }
+        leaders = {shard.primary for shard in view.shards() if self._can_replace_hung_leader(shard)}
         with_memory = {view.slots[slot].primary for slot in kept}
+        tolerated = {name for name in leaders & with_memory if self._has_hung_briefly(name)}
+        return [view.brokers[name] for name in sorted(leaders - tolerated)]
 
-        def deserves_patience(name: str) -> bool:
-            condition = self._health.slow[name]
-            is_brief = condition.wait_s < MEMORY_PATIENCE_S and not condition.is_severe
-            return name in with_memory and is_brief
+    def _can_replace_hung_leader(self, shard: meta.Slot) -> bool:
+        """Whether the leader hangs, and the shard has a successor and enough other replicas."""
+        if not self._is_hung(shard.primary):
+            return False
+        has_successor = any(map(self._works, shard.isr))
+        working_replicas = sum(map(self._works, shard.replicas))
+        return has_successor and working_replicas >= self._view.config.min_in_sync
 
-        return [view.brokers[name] for name in sorted(leaders) if not deserves_patience(name)]
+    def _is_hung(self, name: str) -> bool:
+        return name in self._health.slow and self._health.slow[name].is_hung
+
+    def _works(self, name: str) -> bool:
+        return self._view.is_serving(name) and not self._is_hung(name)
+
+    def _has_hung_briefly(self, name: str) -> bool:
+        condition = self._health.slow[name]
+        return condition.wait_s < MEMORY_PATIENCE_S and not condition.is_severe
 
     def _healthy_quorum(self, shard: meta.Slot) -> list[str]:
         """Return the healthy members of the in-sync set if they are enough; otherwise none."""

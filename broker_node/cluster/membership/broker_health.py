@@ -24,9 +24,8 @@ from mq9.v1 import meta_pb2 as meta
 log = logging.getLogger("mq9.cluster")
 
 PROBE_S: Final = 1.0  # between two probes of an idle disk
-_PROBE_KEY: Final = (
-    b"disk probe"  # No row has it. So its deletion changes nothing, but needs a sync.
-)
+# No row has this key. So its deletion changes nothing, but needs a sync.
+_PROBE_KEY: Final = b"disk probe"
 
 
 class BrokerHealth:
@@ -84,7 +83,7 @@ class BrokerHealth:
         # A full disk would reject the commit, and that ends the leadership of all shards.
         has_space = self._session.node not in self._replicator.space_levels
         if is_idle and has_space and self._session.holds_data:
-            self._commits += 1
+            self._commits += 1  # The probe itself must not make the disk look busy.
             commit.batch.delete(Table.META, _PROBE_KEY)
             commit.then(ignore_result)
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Generator, Sequence
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
@@ -133,7 +134,7 @@ class _AsyncCall:
             yield reply
 
 
-class Channel:
+class Channel(ABC):
     """What both kinds of channel share."""
 
     def __init__(self, target: str, _options: object = ()) -> None:
@@ -146,8 +147,9 @@ class Channel:
 
         return start
 
+    @abstractmethod
     def _result(self, call: _Call, parse: Callable[[bytes], Any]) -> Any:
-        raise NotImplementedError
+        """Return the reply of a call: a blocking channel waits for it, an async one does not."""
 
 
 class AsyncChannel(Channel):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import shutil
+from abc import ABC, abstractmethod
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -32,7 +33,7 @@ log = logging.getLogger("simulation")
 _RESTART_S: Final = 1.0  # the pause of the supervisor, after a server has exited by itself
 
 
-class Host:
+class Host(ABC):
     """A machine with a disk, and a supervisor that runs one server on it."""
 
     def __init__(self, name: str, ip: str, directory: Path) -> None:
@@ -105,8 +106,9 @@ class Host:
         machine = self.machine
         return SystemClock(machine.calendar_s, machine.monotonic_s, machine.monotonic_s)
 
+    @abstractmethod
     def _new_server(self) -> Any:
-        raise NotImplementedError
+        """Return the broker or the meta node that runs on this machine."""
 
 
 class MetaHost(Host):
