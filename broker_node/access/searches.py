@@ -102,7 +102,8 @@ class SearchTicket:
     lane: Lane | None = None  # `is_behind` sets it and `number`, at the first use of the ticket.
     number: int = 0  # In a lane, the lowest number continues first.
     size_bytes: int = 0  # of the request
-    # The request's own lane and its connection. Later requests that share either must follow it.
+    # The lane of its mailbox, and its connection. Later requests that share either must follow it.
+    # Only `merge_lanes` sets them, so they are empty in a cluster.
     order_keys: tuple[Hashable, ...] = ()
     results: dict[_Search, Any] = field(default_factory=dict)
     rounds: int = 0  # how often it has waited for the child
@@ -207,8 +208,9 @@ class Searches:
         self._numbers = count(1)
         # The thread that talks to the child, and blocks while the child searches.
         self._worker = Worker[_Job]("mq9-search", self._run_step, self._give_up, group_max=1)
-        self._latest: dict[Hashable, SearchTicket] = {}  # by order key: the newest one that waits
-        self._contents = Shares(_CONTENT_BYTES_MAX)
+        # For each of the `order_keys` of waiting tickets, the newest ticket that has it.
+        self._latest: dict[Hashable, SearchTicket] = {}
+        self._contents = Shares(_CONTENT_BYTES_MAX)  # the bytes that wait for the child, by user
         # Jobs that have dropped their content for lack of memory. They start again when it is free.
         self._postponed: RoundRobinQueue[_Job] = RoundRobinQueue()
         self._ready: deque[Lane] = deque()  # lanes whose oldest job may be ready
@@ -239,7 +241,11 @@ class Searches:
         raise NotLoaded(partial(self.wait, ticket, list(scan.missing)))
 
     def _begin(self, ticket: SearchTicket, lane: Lane) -> bool:
-        """Note that a request begins a check, and return whether it may search now."""
+        """Note that a request begins a check, and return whether it may search now.
+
+        It may not if an earlier request waits in its lane, or if it is new and the time slice is
+        used up. Its check then gets only placeholders, and the request waits in its lane.
+        """
         has_time = ticket.has_begun or self.is_immediate or self.has_time
         ticket.has_begun = True
         return not self.is_behind(ticket, lane) and has_time
@@ -258,7 +264,8 @@ class Searches:
             seconds = self._now_s() - began_s
             is_trivial = seconds <= _TRIVIAL_S or work_left - budget.left <= _TRIVIAL_WORK
             if not is_trivial:
-                if not self._used_s:
+                is_first_in_iteration = not self._used_s
+                if is_first_in_iteration:
                     self._hooks.call_soon(self._on_next_iteration)
                 self._used_s += seconds
 
@@ -310,27 +317,37 @@ class Searches:
         return jobs is not None and jobs[0].ticket.number < ticket.number and not self.is_immediate
 
     def merge_lanes(self, ticket: SearchTicket, lane: Lane, connection: Hashable) -> Lane:
-        """Return the lane for a new request that must also keep the order of its connection.
+        """Return the lane in which a new request follows all earlier ones of its connection too.
 
-        It must follow the earlier requests for its mailbox, and those of its connection for other
-        mailboxes. A request waits in only one lane, so if these are in several, they are merged.
+        A client sends a long document to mailbox A, and then a short notice to mailbox B. The lane
+        of B is empty, so the notice would be stored first. Therefore it joins the lane in which the
+        document waits. If requests for B wait as well, the notice must follow both queues. A
+        request can be in only one lane, so these become one, ordered by sequence number.
 
         Only a single server may call this. A merged lane has requests for several mailboxes, which
         `release` could not separate when one of them moves to another broker.
         """
         ticket.order_keys = lane, connection
-        ahead = [self._latest[key].lane for key in ticket.order_keys if key in self._latest]
-        waiting = {each for each in (lane, *ahead) if each is not None and each in self.lanes}
-        if not waiting:
+        # Earlier requests for this mailbox may have joined another lane too, so look up both keys.
+        predecessors = [self._latest[key] for key in ticket.order_keys if key in self._latest]
+        candidates = (lane, *[each.lane for each in predecessors])
+        to_follow = {each for each in candidates if each is not None and each in self.lanes}
+        if not to_follow:
             return lane
-        longest = max(waiting, key=lambda each: (len(self.lanes[each]), each))
-        for other in waiting - {longest}:
-            for job in self.lanes.pop(other):
-                job.lane = job.ticket.lane = longest
-                heappush(self.lanes[longest], job)
-            if self._is_resuming:  # The oldest of the moved jobs may be ready.
-                self._ready.append(longest)
+        # Keeping the longest lane moves the fewest jobs. Its name only breaks a tie.
+        longest = max(to_follow, key=lambda each: (len(self.lanes[each]), each))
+        for other in to_follow - {longest}:
+            self._move_jobs(other, longest)
         return longest
+
+    def _move_jobs(self, source: Lane, target: Lane) -> None:
+        """Move all jobs of `source` into `target`, which sorts them in by sequence number."""
+        for job in self.lanes.pop(source):
+            job.lane = job.ticket.lane = target
+            heappush(self.lanes[target], job)
+        # `_ready` may list a moved job under its former lane, where nobody would find it.
+        if self._is_resuming:
+            self._ready.append(target)
 
     # --- Waiting ----------------------------------------------------------------------------------
 
@@ -353,9 +370,9 @@ class Searches:
             is_newest = self._latest.get(key, ticket).number <= ticket.number
             if is_newest:
                 self._latest[key] = ticket
-        if not searches:
+        if not searches:  # It waits only for its lane, or for the next time slice.
             self._on_ready(job)
-        elif not self._contents.has_capacity(user, 0):
+        elif not self._contents.has_capacity(user, 0):  # The user's share of the memory is full.
             searches.clear()  # This frees the files that the request has read.
             self._postponed.add(user, job)
         else:

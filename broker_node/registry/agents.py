@@ -178,7 +178,8 @@ class Agent:
         self.ttl_s = record.ttl_s
         self.heartbeat_s = record.heartbeat_s
         self.state = intern(record.state)
-        if self.status not in UNAVAILABLE:  # A repeated "down" must not restart this time.
+        was_able_to_work = self.status not in UNAVAILABLE
+        if was_able_to_work:  # A repeated "down" must not restart this time.
             self.unavailable_since_ms = now_ms
         self.status = intern(record.status or ONLINE)
         self.last_seen_ms = now_ms
@@ -222,7 +223,8 @@ class Agent:
     def leased_ms(self, instance_id: str) -> int:
         """Return when its lease last showed that an instance is alive; 0 if it has no lease.
 
-        While KEEPALIVEs arrive, this is HELD_MS, so that the agent's own deadlines never come.
+        While KEEPALIVEs arrive, this is HELD_MS, a time in the far future. The agent's own
+        deadlines then never come, so a KEEPALIVE need not move those of each agent in its lease.
         """
         lease = self.pulse.leases.get(instance_id) if self.pulse is not None else None
         return 0 if lease is None else lease.alive_ms
@@ -244,30 +246,37 @@ class Agent:
         running = [each.id for each in self.roster.registered] if self.roster else [self.instance]
         leases = [self.pulse.leases.get(each) for each in running]
         closed_ms = [0 if lease is None else lease.closed_ms for lease in leases]
-        return max(closed_ms, default=0) if all(closed_ms) else 0
+        are_all_closed = all(closed_ms)
+        return max(closed_ms, default=0) if are_all_closed else 0
 
     def expect_heartbeat(self, default_s: int, since_ms: int) -> None:
-        """Set the times at which the agent counts as offline, and expires.
+        """Set the two deadlines that the agent meets if it gives no further sign of life.
 
-        The heartbeat interval is the one that it has announced, or else the broker's `default_s`,
-        or else one learned from its reports. Without any, it never counts as offline.
+            offline_ms   HEARTBEATS_MISSED_MAX heartbeat intervals after `since_ms`
+            expires_ms   its `ttl` after `last_seen_ms`
 
-        Missing heartbeats count from `since_ms`. After a restart of the broker, that is later than
-        the last report, because agents could not report meanwhile.
+        `since_ms` is normally the time of the last report too. After a restart or a failover it is
+        later, because the agent had no broker to report to. `default_s` is the broker's interval
+        for agents that announce none. Without any interval or `ttl`, that deadline never comes.
         """
+        # Neither deadline counts the time in which the broker could not hear the agent, or in which
+        # KEEPALIVEs have renewed it. While these still arrive, `leased_ms` is in the far future.
         resumed_ms = self.resumed_ms
-        renewed_ms = max(resumed_ms, self.leased_ms(self.instance))
+        earliest_start_ms = max(resumed_ms, self.leased_ms(self.instance))
         self.expected_since_ms = max(since_ms, resumed_ms)
-        learned_ms = 0 if self.pulse is None else self.pulse.learned_interval_ms
-        interval_ms = 1000 * (self.heartbeat_s or default_s) or learned_ms
-        self.offline_ms = (
-            max(since_ms, renewed_ms) + interval_ms * HEARTBEATS_MISSED_MAX
-            if interval_ms
-            else NEVER_MS
-        )
-        self.expires_ms = (
-            max(self.last_seen_ms, renewed_ms) + 1000 * self.ttl_s if self.ttl_s else NEVER_MS
-        )
+
+        interval_ms = 1000 * (self.heartbeat_s or default_s)
+        if not interval_ms and self.pulse is not None:
+            interval_ms = self.pulse.learned_interval_ms  # Regular reports count as heartbeats.
+        if interval_ms:
+            self.offline_ms = max(since_ms, earliest_start_ms) + HEARTBEATS_MISSED_MAX * interval_ms
+        else:
+            self.offline_ms = NEVER_MS
+
+        if self.ttl_s:
+            self.expires_ms = max(self.last_seen_ms, earliest_start_ms) + 1000 * self.ttl_s
+        else:
+            self.expires_ms = NEVER_MS
 
     def expect_instances(self, since_ms: int) -> None:
         """Let the deadlines of instances that were just loaded count from `since_ms`.
@@ -297,7 +306,7 @@ class Agent:
         """The time at which the agent expires without a further sign of life."""
         if self.expires_ms < HELD_MS or self.pulse is None:
             return self.expires_ms
-        # While a lease is held, `expires_ms` is no real time: only the lease has a deadline.
+        # KEEPALIVEs renew the agent, so `expires_ms` is no real time: see `leased_ms`.
         resumed_ms = [lease.resumed_ms for lease in self.pulse.leases.values()]
         return max([self.seen_ms, *resumed_ms]) + 1000 * self.ttl_s
 
@@ -346,6 +355,7 @@ class Agent:
             return None
         if self.exclusion or self.state == REVOKED:
             return NEVER_MS
+        # The absence began with its report that it cannot work, or when it became offline.
         reported_ms = self.unavailable_since_ms if self.status in UNAVAILABLE else now_ms
         return now_ms - min(reported_ms, self.offline_ms, now_ms)
 
@@ -404,7 +414,7 @@ class AgentTable:
     ) -> None:
         # How many entries each account has. Stopped agents and expired cards have limits of their
         # own, so that they never keep a running agent from registering.
-        self.shares = Shares(agents_max)
+        self.shares = Shares(agents_max)  # of the registered agents
         self.stopped = Shares(agents_max)
         self.expired = Shares(min(agents_max, EXPIRED_CARDS_MAX))
         self._expired_cards: dict[str, Agent] = {}  # by name, in the order of their arrival
@@ -630,13 +640,14 @@ class AgentTable:
         self._tell_watchers(agent)
         for _, docs in self._selections.values():
             docs.pop(agent.name, None)
+        # If others share its mailbox, the newest of them takes its place in `_by_mailbox`.
         shared = self._shared.get(agent.mailbox, {})
         shared.pop(agent.name, None)
         if self._by_mailbox.get(agent.mailbox) is agent:
             del self._by_mailbox[agent.mailbox]
             if shared:
                 self._by_mailbox[agent.mailbox] = next(reversed(shared.values()))
-        if len(shared) == 1:
+        if len(shared) == 1:  # The mailbox is no longer shared.
             del self._shared[agent.mailbox]
         for tag in agent.tags:
             tagged = self._by_tag.get(tag)
@@ -845,7 +856,8 @@ class AgentTable:
                 yield len(chunk)
                 if len(agents) >= count:
                     return agents[:count]
-            if len(names) < copied:
+            has_seen_all = len(names) < copied
+            if has_seen_all:
                 return agents
             copied *= 8
 

@@ -30,6 +30,7 @@ The terms of this package, and where each is explained:
     owner token  the secret part of an address; whoever has it may change the agent  requests.py
     instance     one of the processes that run an agent; a *roster* lists them,      instances.py
                  and the agent shows the card of the *primary* one
+    settle       to update card and rows after instances have come or gone           instances.py
     pulse        the heartbeat state of an agent                                     liveness.py
     lease        the instances of one client, which one KEEPALIVE renews together    liveness.py
     hold         reserves the name of an ended agent for its owner                   held_names.py
@@ -399,7 +400,8 @@ class Registry:
 
     def _check_same_user(self, body: AgentBody, current: Registration, client: Registrant) -> None:
         """Raise FORBIDDEN if the agent has no owner token, and belongs to another user."""
-        hold = None if current.owner_hash else self.held.hold_for(current, 0)
+        # The rule is that for a held name, so test the hold that the agent would leave.
+        hold = None if current.owner_hash else self.held.hold_for(current, now_ms=0)
         if hold is not None and not is_owner(hold, body, client):
             raise refusal(hold)
 
@@ -444,7 +446,8 @@ class Registry:
                 self._replacement_for(staged.agent, now_ms) if staged.agent.gone else staged.agent
             )
         active = self.table.by_name.get(name)
-        if active is not None and name not in self._staged:
+        is_unregistering = name in self._staged  # Its entry is None.
+        if active is not None and not is_unregistering:
             return active
         self._delete_expired(name)
         return self._new_agent(name, now_ms)
@@ -492,9 +495,10 @@ class Registry:
         is_repeat = (
             staged is None and self._may_keep_pulses() and is_repeated(registration, current)
         )
+        may_have_report = agent.report_bytes or agent.writes
         if not is_repeat:
             stage_registration(commit.batch, agent.key, registration, current)
-        elif agent.report_bytes or agent.writes:
+        elif may_have_report:
             change.write(report_key(agent.key), None)
         has_vectors = current is not None or self._stopped(agent.name) is not None
         pending = _Pending(agent, next(self._docs), registration, done)
@@ -511,7 +515,7 @@ class Registry:
             pending.is_indexed = True
         else:
             self._index(pending, upsert=has_vectors)
-        if is_repeat:
+        if is_repeat:  # This needs no commit if the agent has nothing to write.
             change.then(self._on_stored, pending)
         else:
             commit.then(self._on_stored, pending)
@@ -563,7 +567,7 @@ class Registry:
             self._abandon(pending)
             # No search will show this registration, which is right only if the removal commits.
             mailbox = pending.registration.mailbox
-            self._when_settled([pending.agent], lambda failure: pending.done(failure, mailbox))
+            self._after_commits([pending.agent], lambda failure: pending.done(failure, mailbox))
             return
         if pending.agent.gone:
             # The previous registration has expired. If the body is the same, so is the document,
@@ -790,62 +794,85 @@ class Registry:
     ) -> None:
         """End one instance of an agent, or the whole agent if it has no other one.
 
-        What remains of the agent depends on the request:
+        A program sends this whenever it exits, and will probably start again. So by default the
+        agent keeps its name and a card for routing. `_end_agent` has the cases. A user sends it to
+        get rid of an agent, also of one that has ended and has left only its hold or its card.
 
-            it names the mailbox    The name stays held for its owner. If a program has exited, the
-                                    agent is stopped; otherwise it leaves an expired card.
-            it has only the name    The name is released, and an expired card remains.
-            it has `release`        The name is released, and routing forgets the card too.
-
-        `name` replaces the name in the body. Raises AGENT_NOT_FOUND.
+        `name` replaces the name in the body. Raises AGENT_NOT_FOUND or FORBIDDEN.
         """
         body = parse_agent(payload, name_only=True, names=client.names)
         by_mailbox = not name and not body.has_name
         name = name or body.name
         now_ms = self.expire(name)
-        is_final = body.fields.get("release") is True  # Routing forgets the card too.
-        is_release = is_final or not body.mailbox  # The name becomes free for others.
-        hold = self.hold_of(name) if is_release else None
+
+        # If the agent has already ended, the request removes what it has left.
+        hold = self.hold_of(name) if _releases_name(body) else None
         if hold is not None and self._newest_registration(hold.name) is None:
             self._release_as_owner(hold, body, client, done)
             return
-        stopped = self._stopped_to_remove(name, body, is_final=is_final)
+        stopped = self._stopped_to_remove(name, body)
         if stopped is not None:
             self._remove_stopped(stopped, body, client, done)
             return
+
         agent, pending = self._find(name, by_mailbox=by_mailbox)
-        previous = agent if pending is None else pending.registration
-        is_released_by_grant = is_release and client.has_grant(previous.mailbox)
+        registered = agent if pending is None else pending.registration
+        # An operator has no owner token. A grant for the agent's mailbox is enough for a release.
+        is_released_by_grant = _releases_name(body) and client.has_grant(registered.mailbox)
         if not is_released_by_grant:
-            self._check_owner(body, previous, client)
-        commit = self._commit_for(agent.key)
-        change = self._begin_change(agent, commit, now_ms)
-        # The last row of a roster must be deleted together with the registration of its card.
-        with commit.atomic():
-            if self.instances.unregister(change, body, client.presence):
-                self._settle_then(change, done)  # Another instance keeps the agent running.
+            self._check_owner(body, registered, client)
+        change = self._begin_change(agent, self._commit_for(agent.key), now_ms)
+        # The card of a remaining instance can move from its row in the roster to the registration.
+        # Both rows must change in one commit, or a crash could lose the card.
+        with change.commit.atomic():
+            has_other_instance = self.instances.unregister(change, body, client.presence)
+            if has_other_instance:
+                self._settle_then(change, done)
                 return
+        self._end_agent(change, body, client, done)
+
+    def _end_agent(
+        self, change: AgentChange, body: AgentBody, client: Registrant, done: Done
+    ) -> None:
+        """End a registered agent with all its instances. The UNREGISTER decides what remains:
+
+            the request has     the name             routing keeps
+            a mailbox           held for its owner   a stopped agent if its program has exited,
+                                                     and otherwise an expired card
+            only the name       released             an expired card
+            `"release": true`   released             nothing
+
+        Not every agent qualifies for a hold or a card: see `HeldNames.hold_for`, `Instances.stop`
+        and `card_left_by`.
+        """
+        agent, commit, now_ms = change.agent, change.commit, change.now_ms
+        releases_name = _releases_name(body)
         current = self._newest_registration(agent.name)
         new_hold = self.held.hold_for(current, now_ms) if current is not None else None
         self.held.stage_end(
             commit.batch,
             agent.key,
             new_hold,
-            lambda hold: is_release and is_owner(hold, body, client),
+            may_release=lambda hold: releases_name and is_owner(hold, body, client),
         )
-        state = self._newest_state(agent.name)
-        if current is None or is_final:
+
+        state = self._newest_state(agent.name)  # Read it first, because a stop can reset it.
+        if current is None or _forgets_card(body):
             self._remove(agent, commit, done)
-        elif not is_release and self.instances.stop(change, body, current):
+            return
+        has_stopped = not releases_name and self.instances.stop(change, body, current)
+        if has_stopped:
             self._stage_stop(change, current, state, done)
         else:
             self._remove(agent, commit, done, card=self._card_left_by(agent, now_ms))
 
-    def _stopped_to_remove(self, name: str, body: AgentBody, *, is_final: bool) -> Agent | None:
-        """Return the stopped agent that an UNREGISTER removes, if there is one."""
-        stopped = None if "instance" in body.fields else self._stopped(name)
-        # An expired agent is not registered, so only an explicit release finds its card.
-        if stopped is None or (stopped.has_expired and not is_final):
+    def _stopped_to_remove(self, name: str, body: AgentBody) -> Agent | None:
+        """Return the stopped agent or expired card that an UNREGISTER removes, if there is one."""
+        if "instance" in body.fields:  # A program that repeats its request must not lose its card.
+            return None
+        stopped = self._stopped(name)
+        # Clients do not see an expired card, so only an explicit release finds it.
+        if stopped is None or (stopped.has_expired and not _forgets_card(body)):
             return None
         return stopped
 
@@ -913,7 +940,7 @@ class Registry:
         is_newest_change = agent.name in self._staged and self._staged[agent.name] is None
         if is_newest_change:  # No REGISTER has followed this UNREGISTER.
             del self._staged[agent.name]
-        agent.is_unregistering = failure is None
+        agent.is_unregistering = failure is None  # After a success, the mark stays for good.
         if failure is not None:
             done(failure)
             return
@@ -989,9 +1016,9 @@ class Registry:
             for agent in agents
             if agent.writes or agent.is_unregistering or agent.name in self._staged
         ]
-        self._when_settled(changing, done)
+        self._after_commits(changing, done)
 
-    def _when_settled(self, agents: list[Agent], done: Done) -> None:
+    def _after_commits(self, agents: list[Agent], done: Done) -> None:
         """Call `done` when the commits in progress for these agents have ended."""
         try:
             commits = {self._commit_for(agent.key) for agent in agents}
@@ -1079,7 +1106,8 @@ class Registry:
         """
         hold = self.hold_of(name)
         if hold is None and (current := self._newest_registration(name)) is not None:
-            hold = self.held.hold_for(current, 0, has_expired=True)
+            # A running agent counts as owned if its expiry would leave a hold.
+            hold = self.held.hold_for(current, now_ms=0, has_expired=True)
         return hold is not None and hold.mailbox != name
 
     def release(self, hold: Hold, done: Done = ignore_result) -> None:
@@ -1395,6 +1423,7 @@ class Registry:
             return
         now_ms = self._clock.wall_ms()
         since_ms = agent.last_seen_ms
+        # With several instances, count from the primary. `_set_deadlines` considers the others.
         if agent.roster is not None and agent.roster.shown is not None:
             since_ms = agent.roster.shown.since_ms
         self._set_deadlines(agent, since_ms, now_ms)
@@ -1402,7 +1431,7 @@ class Registry:
 
     def _set_deadlines(self, agent: Agent, since_ms: int, now_ms: int) -> None:
         """Compute when an agent becomes offline and expires, if it is silent from `since_ms` on."""
-        self.liveness.excuse(agent)
+        self.liveness.excuse(agent)  # Pauses of the broker do not count as silence.
         agent.expect_heartbeat(self._settings.agent_heartbeat_s, since_ms)
         if agent.roster is not None:
             agent.run_until(self.instances.runs_until_ms(agent, agent.roster, now_ms))
@@ -1531,13 +1560,13 @@ class Registry:
         self._last_order = max(self._last_order, self.table.newest_order)
         self.unknown_keys.add(agents)
         self.expire()
-        current = {
+        unexpired = {
             agent.doc: (agent.key, agent.checksum)
             for agent in agents
             if agent.doc in self.table.by_doc
         }
-        if current:
-            self.background.submit(LoadJob(current))
+        if unexpired:
+            self.background.submit(LoadJob(unexpired))
 
     def _resume_deadlines(self, agent: Agent, now_ms: int) -> None:
         """Set the deadlines of a loaded agent.
@@ -1590,6 +1619,16 @@ class Registry:
         if commit is None:
             raise error("UNAVAILABLE", reason="another broker leads the slot of this agent")
         return commit
+
+
+def _forgets_card(body: AgentBody) -> bool:
+    """Whether an UNREGISTER removes the agent for good, as `mq9 agent unregister` does."""
+    return body.fields.get("release") is True
+
+
+def _releases_name(body: AgentBody) -> bool:
+    """Whether an UNREGISTER frees the name for others. An exiting program sends its mailbox."""
+    return _forgets_card(body) or not body.mailbox
 
 
 def _is_primary(agent: Agent, instance: Instance | None) -> bool:

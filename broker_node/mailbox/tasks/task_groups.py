@@ -14,10 +14,11 @@ only grow. If an ended member is retried, its END row stays, and becomes *void*:
 before which number its ends no longer count, and readers skip them.
 
 A group can be too large to cancel or delete in one commit. So a cancellation first marks the record
-of the group, and the reclaimer then works through the members one page at a time. The record has
-the `position` of the next page, so the work continues after a restart. No member starts in the
-meantime, because a FETCH checks the mark before it gives one to a worker (`stop_if_canceled`). A
-deletion works in the same way, and its mark hides the group from clients.
+of the group, and the *reclaimer*, the background job that handles due EXPIRY rows, then works
+through the members one page at a time. The record has the `position` of the next page, so the work
+continues after a restart. No member starts in the meantime, because a FETCH checks the mark before
+it gives one to a worker (`stop_if_canceled`). A deletion works in the same way, and its mark hides
+the group from clients.
 
     TASK_GROUP  mailbox, group, RECORD                GroupRecord
                 mailbox, group, MEMBER, index         Member
@@ -64,6 +65,7 @@ _END_BYTES: Final = 80  # The estimated size of a further END row.
 _ROWS_PER_TASK: Final = 4  # The work for one member, as the reclaimer counts it.
 # The members in one page. Changing this many delays other requests for some milliseconds.
 _PAGE_TASKS: Final = internal_bound("reply.task_group_step", 100)
+_PAGE_ROWS: Final = _PAGE_TASKS * _ROWS_PER_TASK  # The work after which a page of a deletion ends.
 
 
 class GroupRecord(msgspec.Struct, array_like=True):
@@ -308,7 +310,8 @@ class TaskGroups:
         removable_tasks = record.ends if with_tasks else 0
         if is_of_other_account or record.sent > removable_tasks:
             return False
-        self._put(mailbox, group, record, {}, 0)
+        # Delete the EXPIRY row, which the reclaimer does for a group that expires.
+        self._put(mailbox, group, record, {}, due_ms=0)
         self._delete_next(mailbox, group, record, self._clock.wall_ms())
         return True
 
@@ -438,6 +441,7 @@ class TaskGroups:
         state = task.record.member_state.state
         if record is None:
             return
+        # Move the member from the count of its previous state to that of the new one.
         if previous is None:
             _count_if_empty(mailbox, record, -1)
             record.sent += 1
@@ -446,6 +450,7 @@ class TaskGroups:
         else:
             del record.states[previous]
         record.states[state] = record.states.get(state, 0) + 1
+
         rows = self._question_rows(mailbox, record, task)
         is_retried = previous in ENDED
         if is_retried:
@@ -546,7 +551,7 @@ class TaskGroups:
             if has_open_tasks:  # Such a group has an EXPIRY row only while it is being canceled.
                 return self._cancel_next(mailbox, group, record, now_ms)
             # `task_keep` can have grown since the EXPIRY row was written.
-            may_stay = not record.is_expired and record.changed_ms
+            may_stay = not record.is_expired and record.changed_ms  # 0 in a record of release 0.6
             if may_stay and _expiry_ms(mailbox, record) > now_ms:
                 self._put(mailbox, group, record, {}, _expiry_ms(mailbox, record))
                 return 1
@@ -582,47 +587,40 @@ class TaskGroups:
             self._tasks.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=reason))
 
     def _delete_next(self, mailbox: Mailbox, group: bytes, record: GroupRecord, now_ms: int) -> int:
-        """Delete the next rows of an expired group, and return the work in rows.
+        """Delete the next page of a group without open members, and return the work as `on_due`.
 
-        The first call hides the group. The END rows then go from the last one down, so that
-        `end_rows` always counts the remaining ones: first as many as there are void ends, then one
-        with each member. The record goes last, because it says where to continue.
+        One commit would take too long for a large group. So each call continues where the stored
+        record says, and plans the next call with an EXPIRY row that is due at once:
+
+            1. hide the group from clients, in the first call
+            2. delete the extra END rows that retries have caused
+            3. delete the members, each with its task and one END row
+            4. delete the record
+
+        Clients no longer find the group, so it does not matter whose END row goes. It is always
+        the one with the highest number, so that `end_rows` counts those that remain.
         """
         rows: Rows = {}
         if not record.is_expired:
-            _count_if_empty(mailbox, record, -1)
-            record.is_expired, record.position = True, 0
-            if record.name:
-                rows[Table.TASK_GROUP, task_key(mailbox.id, record.name, TaskGroupRow.NAME)] = None
+            _hide(mailbox, record, rows)
 
-        work = min(record.reruns, _PAGE_TASKS * _ROWS_PER_TASK)
-        for _ in range(work):
-            record.reruns -= 1
-            rows[_numbered_row(mailbox, group, TaskGroupRow.END, record.end_rows)] = None
-            mailbox.resize(-_END_BYTES)
-        if record.reruns:
+        work = _delete_extra_ends(mailbox, group, record, rows)
+        has_more_extra_ends = record.reruns > 0
+        if has_more_extra_ends:
             self._put(mailbox, group, record, rows, now_ms + 1)
             return RECLAIM_PER_TICK
 
         for index, member in self._next_members(mailbox, group, record.position, _PAGE_TASKS):
-            task = self._task_of(mailbox, member)
-            work += _ROWS_PER_TASK
-            if task is not None:
+            if (task := self._task_of(mailbox, member)) is not None:
                 work += self._tasks.delete(mailbox, task, ignore_result)
-            record.position = index + 1
-            record.sent -= 1
-            record.ends -= 1
-            rows[_numbered_row(mailbox, group, TaskGroupRow.MEMBER, index)] = None
-            rows[_numbered_row(mailbox, group, TaskGroupRow.END, record.ends)] = None
-            if record.evicted:  # An eviction has already subtracted the bytes of one member.
-                record.evicted -= 1
-            else:
-                mailbox.resize(-_MEMBER_BYTES)
-            if work >= _PAGE_TASKS * _ROWS_PER_TASK:
+            _delete_member_rows(mailbox, group, record, index, rows)
+            work += _ROWS_PER_TASK
+            if work >= _PAGE_ROWS:
                 self._put(mailbox, group, record, rows, now_ms + 1)
                 mailbox.backend.commit.then(self._on_news, mailbox, group)
                 return RECLAIM_PER_TICK + _ROWS_PER_TASK
 
+        # A full page of members would have reached _PAGE_ROWS, so these were the last ones.
         mailbox.resize(-_RECORD_BYTES)
         rows[Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.RECORD)] = None
         stage_rows(mailbox, rows)
@@ -686,6 +684,41 @@ class TaskGroups:
         key = task_key(mailbox.id, group, TaskGroupRow.RECORD)
         rows[Table.TASK_GROUP, key] = with_checksum(key, _encode(record))
         stage_rows(mailbox, rows)
+
+
+def _hide(mailbox: Mailbox, record: GroupRecord, rows: Rows) -> None:
+    """Mark a group as expired, and free its idempotency id. None in `rows` deletes a row."""
+    _count_if_empty(mailbox, record, -1)
+    record.is_expired = True
+    record.position = 0  # A cancellation may have advanced it.
+    if record.name:
+        rows[Table.TASK_GROUP, task_key(mailbox.id, record.name, TaskGroupRow.NAME)] = None
+
+
+def _delete_extra_ends(mailbox: Mailbox, group: bytes, record: GroupRecord, rows: Rows) -> int:
+    """Delete one END row for each retry of a member, up to a page. Return their number."""
+    count = min(record.reruns, _PAGE_ROWS)
+    for _ in range(count):
+        record.reruns -= 1
+        rows[_numbered_row(mailbox, group, TaskGroupRow.END, record.end_rows)] = None
+        mailbox.resize(-_END_BYTES)
+    return count
+
+
+def _delete_member_rows(
+    mailbox: Mailbox, group: bytes, record: GroupRecord, index: int, rows: Rows
+) -> None:
+    """Delete the MEMBER row with this index and the last END row, and count the member as gone."""
+    record.position = index + 1
+    record.sent -= 1
+    record.ends -= 1
+    rows[_numbered_row(mailbox, group, TaskGroupRow.MEMBER, index)] = None
+    rows[_numbered_row(mailbox, group, TaskGroupRow.END, record.end_rows)] = None
+    # Each eviction has already subtracted the bytes of one member. All members count the same.
+    if record.evicted:
+        record.evicted -= 1
+    else:
+        mailbox.resize(-_MEMBER_BYTES)
 
 
 def _expiry_ms(mailbox: Mailbox, record: GroupRecord) -> int:

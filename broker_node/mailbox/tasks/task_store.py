@@ -224,14 +224,14 @@ class TaskStore:
     Where a method says that the caller stages the task, both calls belong in one atomic block.
     """
 
-    def __init__(self, mailboxes: Mailboxes, events: TaskListener) -> None:
+    def __init__(self, mailboxes: Mailboxes, listener: TaskListener) -> None:
         self._clock = mailboxes.clock
         self._owner = mailboxes.owner
         self._flows = mailboxes.flows
         self._outputs = mailboxes.outputs
         self._objects = mailboxes.large_objects
         self._stops = mailboxes.stops
-        self._events = events
+        self._listener = listener
         # The cache, by mailbox id and task id. Each record in it equals the durable one.
         self._recent: dict[tuple[int, bytes], Task] = {}
         self._recent_max = (
@@ -380,52 +380,62 @@ class TaskStore:
         result: bytes = b"",
         snapshot: bytes = b"",
     ) -> None:
-        """Write a changed task with the open batch. The caller has an atomic block.
+        """Add the rows of a changed task to the next commit. The caller has an atomic block.
 
-        `event` sets the new state; with None, callers see no change. A `result` or a `snapshot`
-        replaces the stored one. The EXPIRY row, the indexes and the size of the mailbox follow from
-        the record, so no caller can forget them.
+        The caller has changed `task.record` in memory. `event` sets the new state; with None, the
+        task keeps its state and generation. A `result` or a `snapshot` replaces the stored one. The
+        EXPIRY row, the indexes and the size of the mailbox follow from the record, so no caller can
+        forget them.
 
-        The order matters. Listeners that change the record run before it is encoded. Ancestors and
-        children are told afterwards, because their replies can arrive at once, and change the task
-        again (subtasks.py).
+        The order of the four steps matters: the first two still change the record, which the third
+        encodes. They are one function because each task passes here several times.
         """
-        self._recent.pop((mailbox.id, task.id), None)
+        self._recent.pop((mailbox.id, task.id), None)  # The cache is only for durable records.
         if mailbox.is_removed:
             return
         record = task.record
         size_before = record.size
-        previous = record.state if record.updated_ms else None
+        previous_state = record.state if record.updated_ms else None  # None: the task is new.
+
+        # 1. Write the event and the result.
         if event is not None:
-            self._put_event(mailbox, task, event, result, previous)
+            self._put_event(mailbox, task, event, result, previous_state)
         if result:
             record.size += self._put_json(mailbox, task, _RESULT, result) - record.result_size
             record.result_size = len(result)
 
+        # 2. Update what depends on the new state: the snapshot, the ledger (the order in which a
+        # full mailbox evicts ended tasks), the EXPIRY row, and the index of open questions.
         if record.state in ENDED:
-            self._release_work(mailbox, task, has_event=event is not None)
+            self._free_after_end(mailbox, task, has_event=event is not None)
             may_have_ledger = mailbox.hints.has_ledger is not False  # None: not read yet.
             if may_have_ledger:
-                self._events.on_rank(mailbox, task)
-            self._schedule(mailbox, task)
+                self._listener.on_rank(mailbox, task)
+            self._update_expiry_row(mailbox, task)
         else:
             if snapshot:
                 self._put_snapshot(mailbox, task, snapshot)
-            if record.entry is not None:
-                self._events.on_rank(mailbox, task)  # A task that runs again leaves the ledger.
-            # Most open tasks have no time at all, and need no EXPIRY row.
+            is_in_ledger = record.entry is not None
+            if is_in_ledger:  # The task had ended and runs again, so it must not be evicted.
+                self._listener.on_rank(mailbox, task)
+            # Most open tasks neither need an EXPIRY row nor have one (`due_ms`), and skip the call.
             has_time = any((record.deadline_ms, record.start_by_ms, record.check_ms, record.due_ms))
             if has_time or record.ask or record.wait:
-                self._schedule(mailbox, task)
-
+                self._update_expiry_row(mailbox, task)
+        # A task gets its `family` with its first question or child.
         if record.family is not None or record.is_in_question_index:
             self.index_questions(mailbox, task)
+
+        # 3. Write the record.
         key = task.record_key = task.record_key or task_key(mailbox.id, task.id, _RECORD)
         mailbox.backend.commit.batch.put(_TASK, key, with_checksum(key, _encode(record)))
         mailbox.resize(record.size - size_before)
-        self._await_commit(mailbox, task)
+        self._keep_until_committed(mailbox, task)
+
+        # 4. Tell ancestors and children. This comes last, because their replies can arrive at once,
+        # and stage this task again (subtasks.py).
         if event is not None and (record.family or record.opening.ancestors):
-            self._tell_relatives(mailbox, task, event, previous)
+            self._tell_relatives(mailbox, task, event, previous_state)
 
     def index_questions(self, mailbox: Mailbox, task: Task) -> None:
         """List the task in question_index.py while it or a descendant waits for an answer.
@@ -458,7 +468,7 @@ class TaskStore:
         """Report an event to the task's tree, unless it changes neither state nor question."""
         had_question = previous in ASKING or task.record.keyed_question is not None
         if event.state is not previous or had_question:
-            self._events.on_related(mailbox, task, event)
+            self._listener.on_related(mailbox, task, event)
 
     def mark_read(self, mailbox: Mailbox, task_id: bytes) -> None:
         """Record that a caller gets the result, so that a full mailbox can evict the task sooner.
@@ -497,7 +507,7 @@ class TaskStore:
         record.size -= record.output_size
         record.output_size, record.has_lost_output = 0, True
 
-    def _release_work(self, mailbox: Mailbox, task: Task, *, has_event: bool) -> None:
+    def _free_after_end(self, mailbox: Mailbox, task: Task, *, has_event: bool) -> None:
         """Free what an ended task no longer needs, and store its live output.
 
         The snapshot stays if a retry or a clean-up would have to start from it.
@@ -618,11 +628,11 @@ class TaskStore:
             self._objects.attach(mailbox, snapshot_key(mailbox, task.id), link)
         task.record.has_snapshot_object = link is not None
 
-    def _await_commit(self, mailbox: Mailbox, task: Task) -> None:
+    def _keep_until_committed(self, mailbox: Mailbox, task: Task) -> None:
         """Let `find` return this version of the task until the commit of the change returns."""
         mailbox.staged.tasks[task.id] = task
         task.staged += 1
-        mailbox.staged_acks += 1
+        mailbox.staged_acks += 1  # This keeps the mailbox in memory until then.
         mailbox.backend.commit.then(self._on_committed, mailbox, task)
 
     def _put_event(
@@ -670,10 +680,10 @@ class TaskStore:
         # The end of a task that moves to another agent is no end for its group (references.py).
         is_member = (record.task_group or opening.group_address) and not record.moved_to
         if is_member and (state is not previous or state in ASKING):
-            self._events.on_member(mailbox, task, previous)
+            self._listener.on_member(mailbox, task, previous)
         self._flows.add(mailbox, record, begins=previous is None or previous in ENDED)
         if state in ENDED or opening.session:
-            self._events.on_event(mailbox, task, event, result)
+            self._listener.on_event(mailbox, task, event, result)
 
     @staticmethod
     def _delete_oldest_event(mailbox: Mailbox, task: Task) -> None:
@@ -693,7 +703,7 @@ class TaskStore:
             batch.delete(_TASK, key)
         return len(value)
 
-    def _schedule(self, mailbox: Mailbox, task: Task) -> None:
+    def _update_expiry_row(self, mailbox: Mailbox, task: Task) -> None:
         """Move the EXPIRY row to the next time at which the task needs the broker.
 
         A task has no timer in memory. The reclaimer finds this one row when it is due, also after a
@@ -701,22 +711,23 @@ class TaskStore:
         in which that method does it.
         """
         record = task.record
-        if record.erase_after is not None:
+        if record.erase_after is not None:  # It is being erased (erasure.py).
             due_ms = record.check_ms or self._clock.wall_ms() + 1
-        elif record.cancel_after is not None:
+        elif record.cancel_after is not None:  # Its children are being canceled (subtasks.py).
             due_ms = record.check_ms
-        elif record.pack_after is not None:
+        elif record.pack_after is not None:  # Its rows are being compressed (packer.py).
             due_ms = self._clock.wall_ms() + 1
         elif record.state not in ENDED:
             due_ms = _next_due_ms(record)
         else:
-            if not record.task_group:
+            if not record.task_group:  # The usual case: it is deleted `task_keep` after its end.
                 due_ms = max(record.updated_ms + keep_ms(mailbox), record.check_ms)
             else:
-                # The task group deletes its tasks. Only a reference has checks of its own.
+                # A task group deletes its members. Only one that has moved has checks of its own.
                 due_ms = record.check_ms if record.moved_to else 0
             if record.entry is not None and record.entry.rank is Rank.NEEDED:
-                # The time of such an entry says when to check whether the task is still needed.
+                # A full mailbox has spared the task, for example for its parent. The time of the
+                # entry says when to check whether it is still needed.
                 due_ms = min(filter(None, (due_ms, record.entry.time_ms)), default=0)
 
         if due_ms == record.due_ms:
@@ -742,7 +753,7 @@ class TaskStore:
                     self._recent.clear()
                 self._recent[mailbox.id, task.id] = task
         if task.id in mailbox.waiters.task_watches:
-            self._events.on_committed(mailbox, task.id)
+            self._listener.on_committed(mailbox, task.id)
 
     def _remember(self, mailbox: Mailbox, task: Task) -> None:
         """Cache a durable task. A full cache is emptied, which saves tracking the order of use."""
@@ -805,7 +816,7 @@ class TaskStore:
             self.set_snapshot_object(mailbox, task, None)
 
         # Until the commit, this marker hides the rows that the store still has.
-        self._await_commit(mailbox, Task(task.id, record, is_deleted=True))
-        self._events.on_deleted(mailbox, task)
+        self._keep_until_committed(mailbox, Task(task.id, record, is_deleted=True))
+        self._listener.on_deleted(mailbox, task)
         mailbox.backend.commit.then(done)
         return len(keys)

@@ -39,7 +39,16 @@ Each optional feature, such as waits, subtasks or routing, has its own file. `Ta
 components, and passes the events on. A *plain* task, which uses none, only passes through
 `open_new`, `lease` and `stage_update`. These test the field of a feature before they call its code,
 which spares most tasks the calls. state/task_record.py has the fields, with their transitions and
-invariants, and docs/design/tasks.md the reasons for the design.
+invariants, and docs/design/tasks.md the reasons for the design. The reply with the status of a task
+is built in commands/handlers/task_get.py.
+
+Further terms in this file:
+
+    group       a consumer group; only `Tasks.groups` and `task_group` mean task groups
+    tier        the priority of a message; with the id, it locates the message in its mailbox
+    opening     what the first message has said about its task, such as the id and the ancestors
+    approvers   the users who may answer a question, if the question names any
+    reclaimer   the background job that handles due EXPIRY rows (operations/reclaimer.py)
 """
 
 from __future__ import annotations
@@ -52,6 +61,7 @@ from msgspec.structs import replace
 
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.mailbox.audit_log import AuditEvent, name_of
+from broker_node.mailbox.files import HOLD_ENDS
 from broker_node.mailbox.model import (
     UNTIL_ACKED,
     DeadLetterReceipt,
@@ -240,6 +250,7 @@ class Tasks:
         if record.labels is not None:
             remove_labels(mailbox, task, record.labels, self._clock.wall_ms())
         is_erased = record.erase_after is not None
+        # The parent must not count on a result that is gone.
         if record.has_parent and (is_erased or record.state is TaskState.COMPLETED):
             self.subtasks.on_deleted(mailbox, task)
         self._references.on_deleted(mailbox, task)
@@ -270,9 +281,9 @@ class Tasks:
             group = mailbox.groups.get(record.group or "")
             if group is not None:
                 self._withdraw(mailbox, group, task)
-            if record.log is not None:
+            if record.log is not None:  # It may have waited, and still have the placeholder.
                 self._waits.remove_continuation(mailbox, record.log)
-            if record.held_key is not None:
+            if record.held_key is not None:  # It still counts toward `key_limit` (key_holds.py).
                 release_place(mailbox, task)
             if state in ENDED_WITHOUT_RESULT:
                 self._keep_input(mailbox, task)
@@ -281,7 +292,7 @@ class Tasks:
                 self._writer.retention.on_released(mailbox)
             if record.delayed_ms or record.quarantine:
                 self._remove_pending_input(mailbox, task)
-            if self._writer.mailboxes.quotas.crowded:
+            if self._writer.mailboxes.quotas.crowded:  # Some account is short of space.
                 self._writer.mailboxes.events.pressure.on_finished(mailbox)
 
         if record.opening.session:
@@ -318,8 +329,9 @@ class Tasks:
     def _withdraw(self, mailbox: Mailbox, group: Group, task: Task) -> None:
         """Acknowledge the messages of an ended task, so that no worker gets or keeps them.
 
-        This covers those that the group has reached. A later message that is READY stays, because a
-        FETCH may be examining it; `lease` then skips it.
+        This covers those that the group has reached: the current one, unless it is on its way to a
+        v1 subscriber (CLAIMED), and the DELAYED ones that wait behind it. A later message that is
+        READY stays, because a FETCH may be examining it; `lease` then skips it.
         """
         for _, msg_id in task.record.messages:
             delivery = group.separate_by_id().get(msg_id)
@@ -354,11 +366,10 @@ class Tasks:
         task = self.get_open(mailbox, task_id)
         record, if_generation = task.record, message.options.if_generation
 
-        # The answer to a keyed question is valid although later events have followed the question.
+        # A task can wait for an answer in one branch while others run: a *keyed question*. Their
+        # events advance the generation, so the answer is exempt from the comparison below.
         question = record.keyed_question
-        # No other message waits that would be taken for the answer, or this one overtakes it.
-        comes_next = len(record.messages) <= 1 or record.needs_approver
-        if question is not None and question.is_open_for(if_generation) and comes_next:
+        if question is not None and question.is_open_for(if_generation) and _answer_is_next(record):
             if question.ask is not None:
                 question.ask.check(sender, message.header, message.payload)
             return task
@@ -371,8 +382,9 @@ class Tasks:
             )
         if record.quarantine:
             raise error("INVALID_REQUEST", reason=HELD_REASON)
-        # The messages of others must not keep an approver from answering.
-        if len(record.messages) >= TASK_MESSAGES_MAX and not record.is_answer(if_generation):
+        # An answer passes a full queue, or the messages of others could lock an approver out.
+        is_queue_full = len(record.messages) >= TASK_MESSAGES_MAX
+        if is_queue_full and not record.is_answer(if_generation):
             raise error(
                 "LIMIT_EXCEEDED",
                 reason=f"{TASK_MESSAGES_MAX} messages of the task that no worker has processed",
@@ -556,15 +568,15 @@ class Tasks:
         from another agent, or a dead letter whose task must learn where it is.
         """
         opening = transfer.opening
-        if opening is None:
+        if opening is None:  # A dead letter.
             assert transfer.receipt is not None
             self.reruns.confirm_letter(mailbox, transfer.receipt, transfer.tier, msg_id)
             return
 
         reference = None
-        if opening.moved_from:
+        if opening.moved_from:  # If the task has been here before, it has left a reference.
             reference = self._references.take_back(mailbox, opening.task)
-        elif opening.ancestors:
+        elif opening.ancestors:  # A subtask.
             child = self.store.find(mailbox, opening.task)
             if child is not None:
                 self._on_resubmitted(mailbox, child, transfer, opening, msg_id)
@@ -597,7 +609,7 @@ class Tasks:
 
         # The child need not start again, so its group only acknowledges the message.
         for link in transfer.files:
-            self._objects.send_hold(mailbox.backend, mailbox.slot, link, -1)
+            self._objects.send_hold(mailbox.backend, mailbox.slot, link, HOLD_ENDS)
         child.record.note_spare_input()
         self.store.stage(mailbox, child, None)
 
@@ -687,11 +699,12 @@ class Tasks:
             _skip(mailbox, group, delivery)
             return None
         record, msg_id = task.record, delivery.msg_id
-        if group.reserved:
+        if group.reserved:  # `_prepare_run` reserves it again if this worker may not have it.
             group.reserved.discard((msg_id,))
         if record.task_group or record.cleanup or record.dismissal:
             self._stop_if_unwanted(mailbox, task)
 
+        # The task belongs to the group that has first fetched it, for as long as that one exists.
         if record.group is not None:
             if record.group not in mailbox.groups:
                 record.leave_consumer_group()
@@ -710,6 +723,7 @@ class Tasks:
         has_history = (
             record.log is not None or record.processed or record.cleanup or record.not_before_ms
         )
+        # `declines` has the tasks that a worker could not decrypt, so that others try them first.
         if has_history or group.declines:
             for_run = self._prepare_run(
                 mailbox, task, message, group=group, delivery=delivery, lease=lease
@@ -759,7 +773,7 @@ class Tasks:
                     _skip(mailbox, group, delivery)
                 return task_input
 
-        if record.processed:
+        if record.processed:  # This is a later message, such as an answer.
             return self.inputs.with_task_trace(mailbox, task, delivery.msg_id, message)
         return message
 
@@ -843,6 +857,7 @@ class Tasks:
             is_postponed = reason is not None and delivery.state == DELAYED
             if is_postponed and record.attempts:
                 record.attempts[-1].end_with_wait(self._clock.wall_ms(), record.generation + 1)
+            # A worker *declines* a task that it cannot decrypt (reading/declines.py).
             decline = (group.declines or {}).get(delivery.msg_id)
             if decline is not None and decline.is_rejected and record.attempts:
                 record.attempts[-1].reject(self._clock.wall_ms(), record.generation + 1)
@@ -851,7 +866,7 @@ class Tasks:
                 text = reason
                 self.note_deferred(mailbox, task)
             else:
-                text = failures[-1][1] if failures else ""
+                text = failures[-1][1] if failures else ""  # The reason of the latest failure.
                 if text:
                     record.count_failed_attempt()
             self.store.change(mailbox, task, TaskEvent(_SUBMITTED, reason=text))
@@ -998,11 +1013,13 @@ class Tasks:
         self.store.stage(mailbox, task, event, update.result, update.snapshot)
 
         self._wait_or_report(mailbox, task, update)
+        # If the update asks a question, a message that was already waiting can be its answer.
         if record.early_messages and (answered := record.take_early_answer()) is not None:
             put_answer(mailbox, task, answered)
             self._audit_answer(mailbox, task, record.early_answer_id, "earlier message")
             self.store.stage(mailbox, task, None)
-        # The group would not reach a waiting message whose fair key the task itself blocks.
+        # A task that still counts toward `key_limit` could block its own next message, which has
+        # the same fair key. So that message goes first (key_holds.py).
         if record.held_key is not None and task.current and record.continued is None:
             advance_waiting_message(mailbox, task)
             self.store.stage(mailbox, task, None)
@@ -1135,13 +1152,15 @@ class Tasks:
             self._fetcher.leases.renew(mailbox, group, lease, update.owner, update.lease_ms)
             return task, state
 
+        # The run ends here: with the end of the task, a question or a wait.
         if update.question_key or record.keyed_question is not None:
             state = self._questions.update(mailbox, task, group, update)
         if state not in ENDED and self._writer.mailboxes.owner.feature_level >= TASK_LABELS:
-            hold_place(mailbox, task, update.wait)
+            hold_place(mailbox, task, update.wait)  # It may go on counting toward `key_limit`.
         GroupStore.stage_changes(mailbox, group, group.ack([delivery]))
         self._fetcher.on_capacity(mailbox, group)
         if state is _REJECTED and self.rerouting.passes_rejection_on(record):
+            # Another agent may take the task, so it stays open.
             record.reject_here(self._clock.wall_ms())
             return task, _SUBMITTED
         self._end_message(mailbox, task, group, is_last=state in ENDED)
@@ -1257,6 +1276,7 @@ class Tasks:
             return 1
         record = task.record
         record.on_expiry_row_deleted()
+        # Work in pages continues first: an erasure, canceling the children, compressing the rows.
         if record.erase_after is not None:
             has_more = self.erasure.step(mailbox, task)
             return RECLAIM_PER_TICK if has_more else STEP_ROWS
@@ -1270,7 +1290,7 @@ class Tasks:
         is_start_due = _is_due(record.start_by_ms, now_ms)
         record.defer_checks(now_ms)
         own_rows = _CHANGE_ROWS
-        if record.has_ended:
+        if record.has_ended:  # An ended subtask stays for as long as its parent needs it.
             self.subtasks.check_parent(mailbox, task)
         elif record.dismissal or _is_due(record.opening.parent_deadline_ms, now_ms):
             reason = record.dismissal or "the deadline of its parent has passed"
@@ -1286,6 +1306,7 @@ class Tasks:
             self.rerouting.check(mailbox, task)
         else:
             self.subtasks.check_parent(mailbox, task)
+        # Each ancestor may get a report, which is one more change.
         return own_rows + _CHANGE_ROWS * len(record.opening.ancestors)
 
     def _fail(self, mailbox: Mailbox, task: Task, reason: str) -> None:
@@ -1366,6 +1387,16 @@ def _lease_for_other_group(
         return None
     group.lease(lease, delivery)
     return message._replace(header=without_task(message.header))
+
+
+def _answer_is_next(record: TaskRecord) -> bool:
+    """Whether an answer that arrives now comes right after the current message of the task.
+
+    A worker takes the next message for the answer, so no other one may wait behind the current one.
+    That does not matter for a question with approvers, whose answer overtakes waiting messages.
+    """
+    has_waiting_message = len(record.messages) > 1
+    return not has_waiting_message or record.needs_approver
 
 
 def _has_stored_work(record: TaskRecord) -> bool:
