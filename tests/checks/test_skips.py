@@ -21,7 +21,7 @@ UNLISTED = """
 def tool(): pytest.skip("no tool")
 def test_fixture(tool): pass
 def test_import(): pytest.importorskip("nothing_like_this")
-def test_reason_of_another_file(): pytest.skip("no container engine")
+def test_reason_of_another_file(): pytest.skip("needs unshare")
 @pytest.mark.skipif(True, reason="no tool")
 def test_mark(): pass
 @pytest.mark.xfail(run=False, reason="no tool")

@@ -39,7 +39,11 @@ def pytest_terminal_summary(
 @pytest.fixture(scope="session")
 def host() -> Iterator[Host]:
     host = select_host()
-    with host.docker():
+    with host.docker(), pytest.MonkeyPatch.context() as environment:
+        # The fixtures remove their containers. Ryuk, which testcontainers would start for that, needs an image registry.
+        environment.setenv("TESTCONTAINERS_RYUK_DISABLED", "true")
+        if host.engine_url:
+            environment.setenv("DOCKER_HOST", host.engine_url)
         yield host
 
 

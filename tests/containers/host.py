@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import subprocess
 import time
+import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -55,6 +57,7 @@ class Host(ABC):
     prefix: list[str]  # of each command
     beside: list[str]  # the prefix of a program of this machine that pods can reach
     containerd: list[str]  # `ctr` for the containers of the pods
+    engine_url: str = ""  # for testcontainers, if it would not find the engine by itself
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -70,6 +73,18 @@ class Host(ABC):
     def run(self, *command: str, text: str = "", timeout_s: float = COMMAND_S) -> str:
         """Run a command that must succeed, and return its output."""
         return output_of(self.attempt(*command, text=text, timeout_s=timeout_s))
+
+    def docker_script(self, *variables: str) -> str:
+        """The path of a script that runs `docker` with these variables, each as NAME=VALUE.
+
+        testcontainers runs Compose through one executable file, and can give it no prefix, variables or time limit.
+        """
+        limit = ("timeout", "--foreground", str(COMMAND_S))
+        command = shlex.join([*self.prefix, "env", *variables, *limit, "docker"])
+        script = self.folder / f"docker-{zlib.crc32(command.encode()):08x}.sh"
+        script.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+        script.chmod(0o755)
+        return str(script)
 
     def build(self, image: str, source: Path) -> None:
         self.run("docker", "build", "--tag", image, str(source), timeout_s=BUILD_S)
@@ -164,6 +179,8 @@ class Machine(Host):
         super().__init__(folder)
         self.prefix = self._script("machine.sh", "run")
         self.beside = self._script("machine.sh", "beside")
+        # The usual socket is in another mount namespace.
+        self.engine_url = f"unix://{self.work / 'docker.sock'}"
         self.containerd = [
             "ctr",
             "--address",
@@ -188,7 +205,7 @@ class Machine(Host):
         was_running = not self.attempt("true").returncode
         try:
             self._call("machine.sh", "offline" if was_running else "up")
-            self.run("/recipe/docker.sh")
+            self.run("/recipe/docker.sh", self.engine_url)
             yield
         finally:
             if not was_running:

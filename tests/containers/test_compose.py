@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
+from testcontainers.compose import DockerCompose
 
 from tests.containers.clients import on_host, python_in
-from tests.containers.host import Host, until
+from tests.containers.host import Host, execute, output_of, until
 from tests.containers.images import Image
 from tests.containers.results import (
     IDLE_GOAL_PERCENT,
@@ -28,26 +30,38 @@ PROJECT = "mq9-containers"
 BROKERS = ("broker1", "broker2", "broker3")
 
 
+def run_command(compose: DockerCompose, *arguments: str) -> None:
+    """Run a command of Compose for which testcontainers has no call. Its `stop` is `down --volumes`, which deletes the data."""
+    output_of(execute([*compose.docker_compose_command(), *arguments]))
+
+
+def output_in(compose: DockerCompose, service: str, *command: str) -> str:
+    """Run a command in a container that must succeed, and return its output."""
+    output, _, _ = compose.exec_in_container(list(command), service)
+    return output.strip()
+
+
 class Project:
+    """The containers, networks and volumes of the compose file, under a name that no project of the user has."""
+
     def __init__(self, host: Host, results: Results, image: Image) -> None:
         self.host, self.results, self.image = host, results, image
         self.clients = on_host(host, results, image.name)
+        self.cluster = self.compose()  # with the profile of the file .env
 
-    def compose(self, *arguments: str, version: str = "", profile: str = "") -> str:
-        """With --project-name and without --file, `down` would ignore the file and its profiles, unlike that of a user."""
-        command = (
-            "docker",
-            "compose",
-            "--project-name",
-            PROJECT,
-            "--file",
-            str(self.image.source / "docker-compose.yml"),
+    def compose(
+        self, *variables: str, overrides: Sequence[Path] = (), **options: Any
+    ) -> DockerCompose:
+        """Compose for this project. `variables` are NAME=VALUE, and `options` are those of DockerCompose."""
+        defaults = (f"COMPOSE_PROJECT_NAME={PROJECT}", f"MQ9_VERSION={self.image.tag}")
+        # The paths are absolute, because a command in the test machine does not keep its working directory.
+        files = [self.image.source / "docker-compose.yml", *overrides]
+        return DockerCompose(
+            self.image.source,
+            compose_file_name=[str(file) for file in files],
+            docker_command_path=self.host.docker_script(*defaults, *variables),
+            **options,
         )
-        variables = [
-            f"MQ9_VERSION={version or self.image.tag}",
-            *([f"COMPOSE_PROFILES={profile}"] if profile else []),
-        ]
-        return self.host.run("env", *variables, *command, *arguments)
 
     def left(self, kind: str, *options: str) -> list[str]:
         label = f"label=com.docker.compose.project={PROJECT}"
@@ -58,9 +72,7 @@ class Project:
 
         def healthy() -> Any:
             status = json.loads(
-                self.compose(
-                    "exec", "-T", "broker1", "mq9-entrypoint", "cluster", "status", "--json"
-                )
+                output_in(self.cluster, "broker1", "mq9-entrypoint", "cluster", "status", "--json")
             )
             is_settled = (
                 len(status["brokers"]) == len(BROKERS)
@@ -69,13 +81,14 @@ class Project:
             )
             return status if is_settled else None
 
-        self.compose("up", "--detach", "--wait")
+        self.cluster.start()
         return until("the cluster is healthy", healthy)
 
     def remove(self) -> None:
+        everything = self.compose(profiles=["*"])
         with (self.results.folder / "compose.log").open("a") as file:
-            file.write(self.compose("--profile", "*", "--ansi", "never", "logs", "--no-color"))
-        self.compose("--profile", "*", "down", "--volumes", "--timeout", "0")
+            file.writelines(everything.get_logs())
+        everything.stop()
 
 
 @pytest.fixture(scope="module")
@@ -119,19 +132,28 @@ def test_idle_cluster_stays_healthy(shared: Project, host: Host, results: Result
         f"{percent:.1f} % of a processor, with health checks and engine",
         goal,
     )
-    assert len(shared.left("container", "--filter", "health=healthy")) == 7
+    assert [container.Health for container in shared.cluster.get_containers()] == ["healthy"] * 7
+
+
+def test_three_brokers_behave_like_one(running: Project) -> None:
+    urls = [
+        f"nats://127.0.0.1:{running.cluster.get_service_port(broker, 4222)}" for broker in BROKERS
+    ]
+    assert urls == [f"nats://127.0.0.1:{port}" for port in (4222, 4223, 4224)]
+    trip = running.clients.run("round_trip.py", *urls)
+    assert trip["fetched"] == [[trip["sent"], "hello"]]
 
 
 def test_restart_of_each_broker_loses_nothing(running: Project) -> None:
     with running.clients.load("Compose: restart of each broker", PLANNED_S):
         for broker in BROKERS:
-            running.compose("restart", "--no-deps", broker)
+            run_command(running.cluster, "restart", "--no-deps", broker)
             running.up()
 
 
 def test_killed_broker_loses_nothing(running: Project) -> None:
     with running.clients.load("Compose: killed broker", KILLED_S):
-        running.compose("kill", "broker1")  # that of the clients
+        run_command(running.cluster, "kill", "broker1")  # that of the clients
         running.up()
 
 
@@ -143,41 +165,28 @@ def test_application_container_survives_each_broker(running: Project) -> None:
         url="nats://balancer:4222",
         python=python_in(f"{PROJECT}_cluster", running.image.name),
     )
+    with_agent = running.compose("COMPOSE_PROFILES=agent")
 
     def shout(text: str) -> str:
-        return running.compose(
-            "exec", "-T", "agent", "mq9", "task", "submit", "shout", text, "--wait", profile="agent"
-        ).strip()
+        return output_in(with_agent, "agent", "mq9", "task", "submit", "shout", text, "--wait")
 
-    running.compose("up", "--detach", "--wait", profile="agent")
+    with_agent.start()
     until(
         "the agent has registered",
-        lambda: "shout" in running.compose("exec", "-T", "broker1", "mq9", "agent", "ls"),
+        lambda: "shout" in output_in(with_agent, "broker1", "mq9", "agent", "ls"),
     )
     with (
         inside.load("Compose: killed brokers, balancer from a container", KILLED_S),
         outside.load("Compose: killed brokers, balancer from the host", KILLED_S),
     ):
         for broker in BROKERS:
-            running.compose("kill", broker)
+            run_command(running.cluster, "kill", broker)
             assert shout(broker) == broker.upper()
             running.up()
-    agent = running.compose("ps", "--quiet", "agent", profile="agent").strip()
-    assert (
-        running.host.run("docker", "inspect", "--format", "{{.RestartCount}}", agent).strip() == "0"
-    )
-    running.compose(
-        "up",
-        "--detach",
-        "--wait",
-        "--no-deps",
-        "--force-recreate",
-        "balancer",
-        "agent",
-        profile="agent",
-    )
+    assert with_agent.get_container("agent").get_container_info().RestartCount == 0
+    run_command(with_agent, "up", "--wait", "--no-deps", "--force-recreate", "balancer", "agent")
     assert shout("new containers") == "NEW CONTAINERS"
-    running.compose("down", "--volumes", "--timeout", "0", profile="agent")
+    with_agent.stop()
 
 
 def test_down_keeps_only_the_data(running: Project, host: Host) -> None:
@@ -190,32 +199,31 @@ def test_down_keeps_only_the_data(running: Project, host: Host) -> None:
         "healthcheck": {"disable": True},
     }
     override.write_text(json.dumps({"services": {"prometheus": service}}))
-    running.compose("--file", str(override), "up", "--detach", profile="prometheus")
+    profile = "COMPOSE_PROFILES=prometheus"
+    running.compose(profile, overrides=[override], wait=False).start()
     assert len(running.left("container")) == 8
     with running.clients.load("Compose: down, and up"):
-        running.compose("down", profile="prometheus")
+        run_command(running.compose(profile), "down")
         assert running.left("container", "--all") == running.left("network") == []
         running.up()
-    running.compose("down", "--volumes", "--timeout", "0", profile="prometheus")
+    running.compose(profile).stop()
     assert running.left("volume") == []
 
 
 def test_version_selects_an_image_and_keeps_it(empty: Project, host: Host, earlier: Image) -> None:
     identity = ("docker", "image", "inspect", "--format", "{{.Id}}", earlier.name)
-    before = host.run(*identity)
-    empty.compose("--profile", "single", "up", "--detach", "--wait", version=earlier.tag)
-    (container,) = empty.left("container")
-    assert (
-        host.run("docker", "inspect", "--format", "{{.Image}}", container)
-        == host.run(*identity)
-        == before
-    )
+    before = host.run(*identity).strip()
+    single = empty.compose(f"MQ9_VERSION={earlier.tag}", profiles=["single"])
+    single.start()
+    (container,) = single.get_containers()
+    assert container.get_container_info().Image == host.run(*identity).strip() == before
 
 
 def test_single_becomes_a_cluster(empty: Project) -> None:
-    empty.compose("--profile", "single", "up", "--detach", "--wait")
+    single = empty.compose(profiles=["single"])
+    single.start()
     with empty.clients.load("Compose: single becomes a cluster"):
-        empty.compose("--profile", "single", "down")
+        run_command(single, "down")
         status = empty.up()
     assert status["cluster"]["replication_factor"] == 3
     assert all(

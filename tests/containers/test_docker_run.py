@@ -1,23 +1,28 @@
-"""One server with `docker run`, without any variable."""
+"""One server in a container, with the options that a user gives to `docker run`."""
 
 from __future__ import annotations
 
-import json
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 import pytest
+from testcontainers.core.container import DockerContainer
+from testcontainers.core.wait_strategies import HealthcheckWaitStrategy
 
 import mq9
 from tests.containers.clients import Clients, Ledger, on_host
-from tests.containers.host import Host, until
+from tests.containers.host import COMMAND_S, Host
 from tests.containers.images import Image
 from tests.containers.results import Results
 
-PORTS = ("-p", "127.0.0.1:4222:4222", "-p", "127.0.0.1:9090:9090")
+PORTS = {"4222": ("127.0.0.1", 4222), "9090": ("127.0.0.1", 9090)}
 METRICS = "import urllib.request; print(urllib.request.urlopen('http://127.0.0.1:9090/metrics').read().decode())"
+
+# For each path in the container, a volume or a folder of the host.
+Mounts = Mapping[str, str | Path]
 
 
 class Server:
@@ -29,47 +34,69 @@ class Server:
         self.volume, self.old_volume = f"{self.name}-data", f"{self.name}-old"
         self.folder = host.work / self.name
         self.folder.mkdir(mode=0o755)
+        self._container: DockerContainer | None = None
 
-    def state(self) -> Any:
-        return json.loads(self.host.run("docker", "inspect", self.name))[0]["State"]
+    @property
+    def container(self) -> DockerContainer:
+        assert self._container, "no container was started"
+        return self._container
+
+    def run(self, *command: str) -> str:
+        """Run a command in the container that must succeed, and return its output."""
+        code, output = self.container.exec(list(command))
+        assert code == 0, output
+        return output.decode().strip()
 
     def log(self) -> str:
-        done = self.host.attempt("docker", "logs", self.name)
-        return done.stdout + done.stderr
+        return b"".join(self.container.get_logs()).decode()
+
+    def exit_code(self) -> int:
+        """Waits until the container has ended. `DockerContainer.wait` has no time limit."""
+        return int(self.container.get_wrapped_container().wait(timeout=60)["StatusCode"])
+
+    def stop(self) -> int:
+        """Stop the container as `docker stop` does, and return its exit code. `DockerContainer.stop` would kill and remove it."""
+        self.container.get_wrapped_container().stop()
+        return self.exit_code()
 
     def remove(self) -> None:
-        with (self.results.folder / "docker-run.log").open("a") as file:
-            file.write(self.log())
-        self.host.attempt("docker", "rm", "--force", "--volumes", self.name)
+        """Kill the container, and remove it with its anonymous volumes."""
+        if not self._container:
+            return
+        if self._container.status != "not_started":
+            with (self.results.folder / "docker-run.log").open("a") as file:
+                file.write(self.log())
+        self._container.stop()
+        self._container = None
 
-    def _replace(self, options: tuple[str, ...], image: Image) -> None:
+    def _replace(self, mounts: Mounts, image: Image, *, tmpfs: str = "", **options: Any) -> None:
         self.remove()
-        self.host.run(
-            "docker", "run", "--detach", "--name", self.name, *PORTS, *options, image.name
-        )
+        volumes = [(str(source), target, "rw") for target, source in mounts.items()]
+        self._container = DockerContainer(image.name, name=self.name, volumes=volumes, **options)
+        self._container.ports.update(PORTS)  # `with_bind_ports` would publish them on all addresses
+        if tmpfs:
+            self._container.with_tmpfs_mount(tmpfs)
+        self._container.start()
 
-    def start(self, *options: str, image: Image | None = None) -> None:
-        """Replace the container, and wait until the new one is healthy."""
+    def start(self, mounts: Mounts, *, image: Image | None = None, **options: Any) -> None:
+        """Replace the container, and wait until the new one is healthy. `options` are those of DockerContainer."""
+        self._replace(mounts, image or self.image, **options)
+        healthy = HealthcheckWaitStrategy().with_startup_timeout(int(COMMAND_S))
+        try:
+            healthy.wait_until_ready(self.container)
+        except (RuntimeError, TimeoutError) as failure:
+            failure.add_note(self.log())
+            raise
 
-        def is_healthy() -> bool:
-            state = self.state()
-            assert state["Running"], self.log()
-            return bool(state["Health"]["Status"] == "healthy")
-
-        self._replace(options, image or self.image)
-        until("the container is healthy", is_healthy)
-
-    def refusal(self, *options: str) -> str:
+    def refusal(self, mounts: Mounts) -> str:
         """The log of a container that must not start."""
-        self._replace(options, self.image)
-        assert self.host.run("docker", "wait", self.name, timeout_s=60).strip() != "0"
+        self._replace(mounts, self.image)
+        assert self.exit_code() != 0
         assert "Traceback" not in self.log()
         return self.log()
 
     def clients(self, token: str = "") -> Clients:
-        token = (
-            token or self.host.run("docker", "exec", self.name, "mq9-entrypoint", "token").strip()
-        )
+        token = token or self.run("mq9-entrypoint", "token")
         return on_host(self.host, self.results, self.image.name, token)
 
     def fill(self, token: str = "") -> Ledger:
@@ -77,10 +104,13 @@ class Server:
             return ledger
 
     def in_folder(self, script: str) -> None:
-        mount = ("--volume", f"{self.folder}:/folder", "--user", "0")
-        self.host.run(
-            "docker", "run", "--rm", *mount, "--entrypoint", "sh", self.image.name, "-c", script
-        )
+        with DockerContainer(
+            self.image.name,
+            entrypoint=["sh", "-c", script],
+            volumes=[(str(self.folder), "/folder", "rw")],
+            user="0",
+        ) as shell:
+            assert shell.wait() == 0, shell.get_logs()
 
 
 @pytest.fixture
@@ -94,14 +124,14 @@ def single(host: Host, results: Results, image: Image) -> Iterator[Server]:
 
 
 def test_volume_at_data_survives_a_new_container(single: Server) -> None:
-    options = ("-v", f"{single.volume}:/data")
-    single.start(*options)
+    mounts = {"/data": single.volume}
+    single.start(mounts)
     with single.clients().load("docker run: new container, named volume"):  # with the same token
-        single.start(*options)
+        single.start(mounts)
 
 
 def test_generated_token_is_required_and_not_logged(single: Server) -> None:
-    single.start("-v", f"{single.volume}:/data")
+    single.start({"/data": single.volume})
     clients = single.clients()
     assert "mq9-entrypoint token" in single.log()
     assert clients.token not in single.log()
@@ -124,58 +154,77 @@ def test_generated_token_is_required_and_not_logged(single: Server) -> None:
 
 
 def test_workers_publish_their_metrics(single: Server) -> None:
-    single.start("-v", f"{single.volume}:/data", "-e", "MQ9_WORKERS=2")
+    single.start({"/data": single.volume}, env={"MQ9_WORKERS": "2"})
     assert f'version="{mq9.__version__}"' in single.host.run(
         *single.clients().python, "-c", METRICS
     )
 
 
 def test_unwritable_folder_names_a_remedy_that_works(single: Server) -> None:
-    options = ("-v", f"{single.folder}:/data")
-    log = single.refusal(*options)
+    mounts = {"/data": single.folder}
+    log = single.refusal(mounts)
     assert "chown -R 10001:10001" in log
     assert "--user" not in log  # root owns the folder, and the server should not run as root
     single.in_folder("chown 10001 /folder")
-    single.start(*options)
+    single.start(mounts)
     with single.clients().load("docker run: new container, folder of the host"):
-        single.start(*options)
+        single.start(mounts)
 
 
 def test_another_user_keeps_its_data_in_a_folder(single: Server) -> None:
     single.in_folder("chown 1234:1234 /folder")
-    options = ("-v", f"{single.folder}:/data", "--user", "1234:1234")
-    single.start(*options)
+    mounts = {"/data": single.folder}
+    single.start(mounts, user="1234:1234")
     with single.clients().load("docker run: new container, --user"):
-        single.start(*options)
+        single.start(mounts, user="1234:1234")
 
 
 def test_volume_of_an_earlier_image_keeps_working(single: Server, earlier: Image) -> None:
-    options = ("-v", f"{single.old_volume}:/var/lib/mq9", "-e", "MQ9_TOKEN=secret")
-    single.start(*options, image=earlier)
+    mounts, variables = {"/var/lib/mq9": single.old_volume}, {"MQ9_TOKEN": "secret"}
+    single.start(mounts, env=variables, image=earlier)
     with single.clients("secret").load(
         f"docker run: volume of {earlier.tag.removeprefix('test-')}"
     ):
-        single.start(*options)
+        single.start(mounts, env=variables)
 
 
 def test_data_in_both_places_is_refused(single: Server) -> None:
-    new, old = ("-v", f"{single.volume}:/data"), ("-v", f"{single.old_volume}:/var/lib/mq9")
-    single.start(*old)
-    single.start(*new)
+    new, old = {"/data": single.volume}, {"/var/lib/mq9": single.old_volume}
+    single.start(old)
+    single.start(new)
     ledger = single.fill()
-    log = single.refusal(*new, *old)
+    log = single.refusal(new | old)
     assert "/data" in log
     assert "/var/lib/mq9" in log
-    single.start(*new)
+    single.start(new)
     assert single.clients().count(ledger) == {"lost": 0, "twice": 0}
 
 
 def test_stop_with_clients_exits_with_0(single: Server, results: Results) -> None:
     """Docker kills a container that needs more than 10 s, and then the exit code is 137."""
-    single.start("-v", f"{single.volume}:/data")
+    single.start({"/data": single.volume})
     with single.clients().load("docker stop, and start"):
         begin_s = time.monotonic()
-        single.host.run("docker", "stop", single.name)
+        code = single.stop()
         results.remark("docker stop with clients", f"took {time.monotonic() - begin_s:.1f} s")
-        assert single.state()["ExitCode"] == 0
-        single.host.run("docker", "start", single.name)
+        assert code == 0
+        single.container.get_wrapped_container().start()
+
+
+def test_server_needs_no_privileges(single: Server) -> None:
+    """The container has the restrictions of the compose file."""
+    single.start(
+        {},
+        env={"MQ9_TOKEN": "test token"},
+        tmpfs="/tmp",  # noqa: S108  # a mount
+        read_only=True,
+        cap_drop=["ALL"],
+        security_opt=["no-new-privileges:true"],
+    )
+    assert single.run("id", "-u") == "10001"
+    assert single.run("grep", "CapBnd", "/proc/1/status").split() == ["CapBnd:", "0" * 16]
+    assert single.run("grep", " / ", "/proc/1/mounts").split()[3].startswith("ro,")
+    ledger = single.fill("test token")
+    assert ledger.acknowledged
+    assert single.clients("test token").count(ledger) == {"lost": 0, "twice": 0}
+    assert single.stop() == 0

@@ -16,7 +16,6 @@ ALLOWED: Final = (
     ("tests/broker/test_many_clients.py", "the system has no long queue of connections"),
     ("tests/broker/test_dual_stack.py", "this machine has no address ::1"),
     ("tests/checks/test_times.py", "this kernel does not list child processes"),
-    ("tests/deploy/test_containers.py", "no container engine"),
     ("tests/deploy/test_docker_run.py", "needs root, and the namespaces of Linux"),
     ("tests/deploy/test_healthcheck.py", "this machine has no address ::1"),
     ("tests/deploy/test_process_one.py", "needs unshare"),

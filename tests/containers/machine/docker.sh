@@ -1,12 +1,15 @@
 #!/bin/bash
 # In the test machine: start Docker, and import the stand-in of the base image. It contains the certificate authorities of this
 # machine, so never publish an image that is built on it.
+#
+#   docker.sh URL [PYTHON_VERSION]    Docker also listens on the socket URL, for clients outside of the test machine
 set -euo pipefail
-version=${1:-3.14}
+url=$1
+version=${2:-3.14}
 ! docker info >/dev/null 2>&1 || exit 0
 mkdir -p /etc/docker
 echo '{ "mtu": 1400, "features": { "containerd-snapshotter": false } }' >/etc/docker/daemon.json
-setsid dockerd </dev/null >/var/log/dockerd.log 2>&1 &
+setsid dockerd --host unix:///var/run/docker.sock --host "$url" </dev/null >/var/log/dockerd.log 2>&1 &
 for _ in $(seq 60); do docker info >/dev/null 2>&1 && break; sleep 1; done
 
 # The variables let pip and the client of Hugging Face use the certificate authorities of this machine.
