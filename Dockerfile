@@ -29,7 +29,7 @@ RUN /opt/mq9/bin/pip install --no-deps . \
 FROM python:${PYTHON}-slim-bookworm
 LABEL org.opencontainers.image.title="mq9" \
       org.opencontainers.image.description="A message broker for AI agents, with durable mailboxes and an agent registry, for any NATS client." \
-      org.opencontainers.image.version="0.10.0" \
+      org.opencontainers.image.version="0.11.0" \
       org.opencontainers.image.licenses="Apache-2.0"
 # A new named volume gets the owner and the mode of the directory that it covers. As in /tmp, every user can create files
 # there, so that `--user` works. mq9 creates its directories and secrets only for their owner.

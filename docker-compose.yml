@@ -23,7 +23,7 @@
 name: mq9
 
 x-image: &image
-  image: mq9:${MQ9_VERSION:-0.10.0}
+  image: mq9:${MQ9_VERSION:-0.11.0}
   build: .
   pull_policy: never  # builds the image only if this tag does not exist; `up --build` replaces it
 

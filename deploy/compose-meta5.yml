@@ -19,7 +19,7 @@ x-environment: &environment
   MQ9_META_REBUILD_AFTER_S: ${MQ9_META_REBUILD_AFTER_S:--1}
 
 x-meta: &meta
-  image: mq9:${MQ9_VERSION:-0.10.0}
+  image: mq9:${MQ9_VERSION:-0.11.0}
   pull_policy: never
   profiles: [cluster, agent, prometheus]
   command: [meta]

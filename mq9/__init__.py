@@ -78,7 +78,7 @@ if TYPE_CHECKING:
     from mq9.protocol.routing import Routing, RoutingCandidate
     from mq9.protocol.usage import Usage
 
-__version__: Final = "0.10.0"  # `make docs` copies it to all packages
+__version__: Final = "0.11.0"  # `make docs` copies it to all packages
 
 __all__ = [
     "Agent",

@@ -5,7 +5,7 @@
   <modelVersion>4.0.0</modelVersion>
   <groupId>mq9</groupId>
   <artifactId>mq9</artifactId>
-  <version>0.10.0</version>
+  <version>0.11.0</version>
   <name>mq9</name>
   <description>Client for mq9, a durable mailbox broker for AI agents</description>
   <licenses>
