@@ -1,6 +1,6 @@
 """The asyncio event loop of a simulated thread. It waits in simulated time, for simulated sockets.
 
-The order of callbacks is asyncio's. Each turn takes a short random time, in which other threads run.
+The order of callbacks is asyncio's. Each iteration takes a short random time, in which other threads run.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tests.cluster.whole.network import NETWORK, Signal
 from tests.cluster.whole.sockets import LISTENERS, Server, Transport
 from tests.cluster.whole.world import WORLD, Thread
 
-_TURN_S: Final = 0.00004  # at most
+_ITERATION_S: Final = 0.00004  # at most
 _numbers: Final = count()
 
 
@@ -60,23 +60,23 @@ class Loop(asyncio.BaseEventLoop):
         try:
             while not self._must_stop:
                 self._wait()
-                self._run_turn()
+                self._run_iteration()
         finally:
             self._thread.loop = None
             asyncio._set_running_loop(None)
 
     def _wait(self) -> None:
-        timers, turn_s = self._timers, _TURN_S * WORLD.random.random()
+        timers, iteration_s = self._timers, _ITERATION_S * WORLD.random.random()
         if self._ready:
-            self._thread.wait(turn_s)
+            self._thread.wait(iteration_s)
             return
         while timers and timers[0][2].cancelled():
             heappop(timers)
         self._is_idle = True
-        self._thread.wait(max(timers[0][0] - self.time(), 0) + turn_s if timers else None)
+        self._thread.wait(max(timers[0][0] - self.time(), 0) + iteration_s if timers else None)
         self._is_idle = False
 
-    def _run_turn(self) -> None:
+    def _run_iteration(self) -> None:
         ready, timers, now_s = self._ready, self._timers, WORLD.now_s + self._uptime_s
         while timers and timers[0][0] <= now_s:
             ready.append(heappop(timers)[2])
