@@ -14,9 +14,10 @@ content, so that it continues and names its other long searches too. `run_check`
 the check returns, and raises NotLoaded. The child process runs the missing searches, their results
 go into the request's `SearchTicket`, and the broker processes the request again from the start.
 
-This is safe because a placeholder never leaves `run_check`, and a handler checks before it changes
-anything. Results are stored by function and content. So if the policy changes during the wait, the
-next run asks for other searches, and uses no stale result.
+This is safe because `run_check` returns no result that rests on a placeholder, and a handler checks
+before it changes anything. Only a check that raises must itself test `PolicyScan.is_complete`.
+Results are stored by function and content. So if the policy changes during the wait, the next run
+asks for other searches, and uses no stale result.
 
 **A request does not overtake an earlier one in its lane.** A *lane* is the queue of one user for
 one mailbox. Without it, a short message would be stored before the long one that was sent first. A
@@ -246,9 +247,9 @@ class Searches:
         It may not if an earlier request waits in its lane, or if it is new and the time slice is
         used up. Its check then gets only placeholders, and the request waits in its lane.
         """
-        has_time = ticket.has_begun or self.is_immediate or self.has_time
+        fits_time_slice = ticket.has_begun or self.is_immediate or self.has_time
         ticket.has_begun = True
-        return not self.is_behind(ticket, lane) and has_time
+        return not self.is_behind(ticket, lane) and fits_time_slice
 
     @property
     def has_time(self) -> bool:

@@ -967,7 +967,8 @@ class AgentTable:
     def count_newer(self, order: int) -> Steps[int]:
         """Return how many agents first registered after the one with this `order`.
 
-        A later page of a search leaves these agents out, so it needs that many more hits.
+        A later page of a search leaves these agents out, so it needs that many more hits. The count
+        does not yield: it costs one comparison for each agent that came after the first page.
         """
         yield from self._sort_by_order()
         newest_first = reversed(self.by_name.values())

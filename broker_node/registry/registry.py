@@ -9,7 +9,8 @@ never find one that a crash could take back.
 the group commit, and at the same time gives it to the indexing thread. When both have finished, it
 enters the table, and the client gets its reply. Searches return only what the table has. So after
 the reply every DISCOVER finds the agent, also by meaning if the model is ready, and before it none
-does. A removal only has to be durable, because the table hides what the indexes still have.
+does. If an UNREGISTER follows before that reply, the registration succeeds without becoming active.
+A removal only has to be durable, because the table hides what the indexes still have.
 
     register -> _store_and_index -> _on_stored, on_indexed -> _activate_if_ready -> _activate
 
@@ -17,6 +18,14 @@ does. A removal only has to be durable, because the table hides what the indexes
 REPORT right behind its REGISTER, without waiting for the reply. So `_staged` has the newest change
 of each name that is accepted but not active, and commands look there before they look in the table.
 The commit and the indexing thread both keep the order, so registrations become active in order.
+
+    `_staged[name]`   the table has       the state of the name
+    absent            nothing             unknown; `_expired` has it while its rows remain
+    absent            an agent            active, or stopped (agents.py lists the kinds)
+    a `_Pending`      an agent, or none   a REGISTER waits for its commit or its indexing
+    None              an agent, or none   an UNREGISTER waits for its commit
+
+An `Agent` that has left the table is `gone`. Callbacks can still hold it, so they check this mark.
 
 **Only the leader of a slot has its agents.** In a cluster, an agent belongs to the slot of its
 name, and is written through the commit of that slot. If the slot leaves, waiting registrations fail
@@ -1305,9 +1314,9 @@ class Registry:
     def expire(self, name: str = "") -> int:
         """Apply due deadlines, and return the present time in milliseconds since 1970.
 
-        Every command begins with this, so that it never sees an agent whose time is over. If many
-        deadlines are due, a scan works them off later. Only those of the agents with this name or
-        mailbox are then certain to have had effect.
+        A command calls this before it looks up an agent, so that it sees none whose time is over.
+        If many deadlines are due, a scan works them off later. Only those of the agents with this
+        name or mailbox are then certain to have had effect.
         """
         now_ms = self._clock.wall_ms()
         # Commands help that scan a little, so that they cannot add deadlines faster than it works.

@@ -86,7 +86,9 @@ class GroupRecord(msgspec.Struct, array_like=True):
     listed: int = 0
     # The account that has created the group. While the group is empty, it counts in unused.py.
     account: str | None = None
-    of_subtasks: int = 0  # How many of the latest questions are those of descendants.
+    # How many of the latest questions are those of descendants. They do not end the long poll of a
+    # caller that wants only the questions of members (commands/handlers/taskgroup_get.py).
+    of_subtasks: int = 0
     reruns: int = 0  # The number of ends that are void, because their tasks have run again.
     changed_ms: int = 0  # The expiry counts from this time; 0 in a record of release 0.6.
     # The number of evicted tasks. Their rows here only serve deduplication, and count toward no
@@ -184,7 +186,8 @@ class TaskGroups:
     def is_durable(mailbox: Mailbox, group: bytes) -> bool:
         """Whether the group has no staged change, so that a reply may show its record.
 
-        Each change of a group also stages its record, so one key is enough to check.
+        Each new end, question or count also stages the record, so one key is enough to check. Only
+        the removal of a descendant's closed question does not, and it adds nothing to a reply.
         """
         return not is_staged(
             mailbox, Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.RECORD)

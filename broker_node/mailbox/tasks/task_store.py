@@ -383,9 +383,9 @@ class TaskStore:
         """Add the rows of a changed task to the next commit. The caller has an atomic block.
 
         The caller has changed `task.record` in memory. `event` sets the new state; with None, the
-        task keeps its state and generation. A `result` or a `snapshot` replaces the stored one. The
-        EXPIRY row, the indexes and the size of the mailbox follow from the record, so no caller can
-        forget them.
+        task keeps its state and generation. A `result` replaces the stored one, and so does the
+        `snapshot` of an open task. The EXPIRY row and the indexes follow from the record, so no
+        caller can forget them. The mailbox grows by the rows that this call writes.
 
         The order of the four steps matters: the first two still change the record, which the third
         encodes. They are one function because each task passes here several times.
@@ -419,6 +419,7 @@ class TaskStore:
             if is_in_ledger:  # The task had ended and runs again, so it must not be evicted.
                 self._listener.on_rank(mailbox, task)
             # Most open tasks neither need an EXPIRY row nor have one (`due_ms`), and skip the call.
+            # This covers each time of `_next_due_ms`: a task with a parent always has `check_ms`.
             has_time = any((record.deadline_ms, record.start_by_ms, record.check_ms, record.due_ms))
             if has_time or record.ask or record.wait:
                 self._update_expiry_row(mailbox, task)

@@ -36,11 +36,11 @@ once those that it has reached, even if a worker has one, and the others when it
 delayed task has no message until it is due (writing/delay_queue.py).
 
 Each optional feature, such as waits, subtasks or routing, has its own file. `Tasks` creates these
-components, and passes the events on. A *plain* task, which uses none, only passes through
-`open_new`, `lease` and `stage_update`. These test the field of a feature before they call its code,
-which spares most tasks the calls. state/task_record.py has the fields, with their transitions and
-invariants, and docs/design/tasks.md the reasons for the design. The reply with the status of a task
-is built in commands/handlers/task_get.py.
+components, and passes the events on. A *plain* task, which uses none, passes through `open_new`,
+`lease`, then `stage_update` or, after an ACK, `on_processed`, and at its end `on_event`. These test
+the field of a feature before they call its code, which spares most tasks the calls.
+state/task_record.py has the fields, with their transitions and invariants, and docs/design/tasks.md
+the reasons for the design. commands/handlers/task_get.py builds the reply with a task's status.
 
 Further terms in this file:
 
@@ -1191,7 +1191,11 @@ class Tasks:
     def _delivery_of(
         self, mailbox: Mailbox, task: Task, fence: int
     ) -> tuple[Group, Delivery, Lease]:
-        """Return where the worker with this token holds the task. Raises DELIVERY_LOST."""
+        """Return where the worker with this token holds the task. Raises DELIVERY_LOST.
+
+        If its lease has expired and no other worker has got the task, the worker gets it back. That
+        stages the task (`on_resumed`), so the caller must then read it again.
+        """
         name, msg_id = task.record.group, task.current
         # Without a current message, as during a wait, the task has no worker.
         group = self._fetcher.groups.find(mailbox, name) if name is not None and msg_id else None
