@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from mq9.client.tasks.unread_keys import check_spelling
 from mq9.protocol.schema_fields import list_at, resolved
 
 Schema = dict[str, Any]
@@ -36,7 +37,7 @@ def takes_text(schema: Schema) -> bool:
 
 
 def check_keys(value: Any, schema: Schema, root: Schema, place: str = "$") -> None:
-    """Raise ValueError if an object lacks a field beside an unknown key, which suggests a typo."""
+    """Raise ValueError if an object has a mistyped key in place of a field."""
     members = [each for each in _members_of(schema, root) if each.get("type") != "null"]
     if len(members) != 1:
         return
@@ -47,10 +48,8 @@ def check_keys(value: Any, schema: Schema, root: Schema, place: str = "$") -> No
     elif isinstance(value, dict):
         missing = [name for name in fields if name not in value]
         unknown = [name for name in value if name not in fields]
-        if missing and unknown and not members[0].get("additionalProperties"):
-            raise ValueError(
-                f"the answer lacks `{missing[0]}`, and has the unknown `{unknown[0]}` - at `{place}`"
-            )
+        if not members[0].get("additionalProperties"):
+            check_spelling(missing, unknown, place)
         for name in value.keys() & fields.keys():
             check_keys(value[name], fields[name], root, f"{place}.{name}")
 

@@ -199,8 +199,8 @@ async def test_refused_answers(client: Any, *, has_step: bool) -> None:
     refusal = (await open_question(task)).refusal.lower()
     assert "nights" in refusal
     assert "nihgts" in refusal
-    run, booking = await result_for({"name": "Ana", "nights": 3, "pet": "cat"})
-    assert booking == {"name": "Ana", "nights": 3}
+    run, booking = await result_for({"name": "Ana", "pet": "cat"})
+    assert booking["name"] == "Ana"
     await run.finish(None)
     await task.result()
 
@@ -213,7 +213,7 @@ async def test_sealed_answer_as_text(clocked: MemoryServer, sdk: Driver) -> None
     worker, task = await client.work(box), await caller.submit(box, "room", seal_for="translator")
     await (await worker.event("run")).ask("Who comes?", type="booking")
     await open_question(task)
-    await task.answer({"name": "Ana", "secret": 3})
+    await task.answer({"name": "Ana", "nights": "secret"})
     assert await (await worker.event("run")).ask("Who comes?", type="booking") is None
     assert (await open_question(task)).refusal == "the answer does not fit the question"
     async with mq9.connect(clocked.url) as stranger:

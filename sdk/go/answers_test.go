@@ -47,7 +47,7 @@ func TestRefusalNamesTheField(t *testing.T) {
 }
 
 func TestAnswerMayLackFieldsOrHaveMore(t *testing.T) {
-	for _, answer := range []string{`{"nights":3}`, `{"name":"Ana","nights":3,"pets":[],"floors":[1,2],"car":1}`} {
+	for _, answer := range []string{`{"nights":3,"user":"bob"}`, `{"name":"Ana","nights":3,"pets":[],"floors":[1,2],"car":1}`} {
 		script := Script{Answers: map[string]any{"Who?": InOrder{"many", answer}}}
 		outcome := mustSimulate(t, askForGuest, "", script)
 		expectEqual(t, []any{outcome.Result, len(outcome.Questions)}, []any{3.0, 2})

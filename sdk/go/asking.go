@@ -25,7 +25,7 @@ const (
 //
 // The first call returns ErrSuspended, which the function must return: the run ends here. When the answer has arrived, the
 // function starts again, and this call succeeds. The question must be the same in each run. If an answer does not fit
-// the variable, or lacks a field beside an unknown key, the caller gets the question again, with the reason.
+// the variable, or has a mistyped key, the caller gets the question again, with the reason.
 func (t *RunningTask) Ask(ctx context.Context, question, answer any) error {
 	return t.AskWith(ctx, question, answer, AskOptions{})
 }

@@ -40,14 +40,34 @@ func unmatched(value any, kind reflect.Type) (missing, unknown []string) {
 // refuseTypingError is the rule for what a person has written.
 func refuseTypingError(value any, kind reflect.Type) (any, error) {
 	missing, unknown := unmatched(value, kind)
-	if len(missing) == 0 || len(unknown) == 0 {
-		return value, nil
+	for _, field := range missing {
+		for _, key := range unknown {
+			if isTypo([]rune(folded(key)), []rune(folded(field))) {
+				return nil, fmt.Errorf("it lacks %s, and has the unknown %s", field, key)
+			}
+		}
 	}
-	return nil, fmt.Errorf(
-		"it lacks %s, and has the unknown %s",
-		strings.Join(missing, ", "),
-		strings.Join(unknown, ", "),
-	)
+	return value, nil
+}
+
+// isTypo reports whether two names become equal if each loses at most one letter. Any other key is
+// further data, such as the id of a form.
+func isTypo(key, field []rune) bool {
+	if len(key) > len(field)+1 {
+		return false
+	}
+	ofField := variantsOf(field)
+	return slices.ContainsFunc(variantsOf(key), func(each string) bool {
+		return slices.Contains(ofField, each)
+	})
+}
+
+func variantsOf(name []rune) []string {
+	variants := []string{string(name)}
+	for at := range name {
+		variants = append(variants, string(name[:at])+string(name[at+1:]))
+	}
+	return variants
 }
 
 // folded is the same for names that differ only in case or underscores.

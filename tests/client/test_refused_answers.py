@@ -61,10 +61,10 @@ def refusal(kind: Any, answer: Any) -> str:
         (Guest, {"name": "Ana", "night": 3}, ["`nights`", "`night`"]),
         (Guest, {"name": "Ana", "nights": 0}, ["positive"]),
         (Guest, '{"name": "Ana", "night": 3}', ["`nights`"]),
-        (Party, {"guests": [{"name": "A"}, {"name": "B", "x": 1}]}, ["$.guests[1]"]),
-        (Party, {"host": {"name": "A", "x": 1}}, ["$.host"]),
-        (dict[str, Guest], {"a": {"name": "A", "x": 1}}, ["$.a"]),
-        (Guest | Review, {"name": "A", "x": 1}, ["`nights`"]),
+        (Party, {"guests": [{"name": "A"}, {"name": "B", "night": 1}]}, ["$.guests[1]"]),
+        (Party, {"host": {"name": "A", "night": 1}}, ["$.host"]),
+        (dict[str, Guest], {"a": {"name": "A", "night": 1}}, ["$.a"]),
+        (Guest | Review, {"name": "A", "night": 1}, ["`nights`"]),
         (Options, {"rash": True}, ["`rush`"]),
         (Tagged, {"type": "Tagged", "dry_run": True}, ["`dryRun`"]),
         (Review, {"amount": "19,90"}, ["amount: Input should be a valid decimal"]),
@@ -80,13 +80,14 @@ def test_refusal_names_the_field(kind: Any, answer: Any, words: list[str]) -> No
     [
         (Guest, {"name": "Ana"}),
         (Guest, {"name": "Ana", "nights": 2, "pet": "cat"}),
+        (Guest, {"name": "Ana", "user": "bob"}),
         (Tagged, {"type": "Tagged"}),
         (Review, {"sum": 5}),
         (Open, {"other": 1}),
         (dict[str, int], {"any": 1}),
     ],
 )
-def test_default_or_further_key_alone_is_accepted(kind: Any, answer: Any) -> None:
+def test_default_and_further_key_are_accepted(kind: Any, answer: Any) -> None:
     assert refusal(kind, answer) == ""
 
 

@@ -21,7 +21,7 @@ from mq9.client.inspection.answer_use import AnswerUse, required_consent
 from mq9.client.tasks.inputs import received_converter
 from mq9.client.tasks.json_schemas import schema_of
 from mq9.client.tasks.task_records import SEALED_REFUSAL
-from mq9.client.tasks.unread_keys import gaps_in
+from mq9.client.tasks.unread_keys import check_spelling, gaps_in
 from mq9.common.config.limits import APPROVERS_MAX, REFUSAL_BYTES_MAX
 from mq9.common.files import exact_json
 from mq9.common.files.json_depth import shallow
@@ -37,7 +37,6 @@ _TYPES: Final = {
     "object": dict,
     "array": list,
 }
-_NAMES_MAX: Final = 5
 # Besides ValueError, the checks of a class raise these for a bad value.
 _VALIDATION_ERRORS: Final = (ArithmeticError, AssertionError, LookupError, TypeError)
 
@@ -120,10 +119,7 @@ class AnswerRules:
             raise ValueError(describe(problem)) from problem
         if self.has_type and not self._choices:
             for gap in gaps_in(json, result, self._kind):
-                raise ValueError(
-                    f"the answer lacks {_quoted(gap.missing)}, and has the unknown "
-                    f"{_quoted(gap.unknown)} - at `{gap.place}`"
-                )
+                check_spelling(gap.missing, gap.unknown, gap.place)
         return result
 
     def _decoded_or_parsed(self, answer: Any) -> tuple[Any, Any]:
@@ -217,11 +213,6 @@ def _json_in(answer: Any) -> Any:
         with suppress(ValueError, RecursionError):
             return exact_json.decode(shallow(answer.removeprefix("\ufeff")).encode())
     return answer
-
-
-def _quoted(names: list[str]) -> str:
-    """Return the first names, so that a refusal has room for both lists."""
-    return ", ".join(f"`{name:.60}`" for name in names[:_NAMES_MAX])
 
 
 def _converter_for(kind: Any) -> Callable[[Any], Any] | None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
+from itertools import product
 from typing import Any, Final, NamedTuple, get_args
 
 import msgspec
@@ -59,6 +60,25 @@ def warn_of_other_spellings(json: Any, result: Any, kind: Any) -> None:
         for name in gap.missing:
             if (key := unknown.get(_letters_of(name))) is not None:
                 _warn_once(gap.owner, name, key)
+
+
+def check_spelling(missing: list[str], unknown: list[str], place: str) -> None:
+    """Raise ValueError if an unknown key of an answer looks like a mistyped missing field.
+
+    Any other key is further data, such as the id of a form, which a reader may ignore.
+    """
+    for name, key in product(missing, unknown):
+        has_near_length = abs(len(_letters_of(key)) - len(_letters_of(name))) <= 1
+        if has_near_length and not _variants_of(name).isdisjoint(_variants_of(key)):
+            raise ValueError(
+                f"the answer lacks `{name:.60}`, and has the unknown `{key:.60}` - at `{place}`"
+            )
+
+
+def _variants_of(name: str) -> set[str]:
+    """Return the letters, also without each one. A wrong, added or swapped letter keeps one."""
+    letters = _letters_of(name)
+    return {letters[:at] + letters[at + 1 :] for at in range(len(letters) + 1)}
 
 
 def _letters_of(name: str) -> str:

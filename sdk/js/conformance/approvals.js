@@ -34,7 +34,7 @@ await assert.rejects(simulate(approve({ approvers }), "go", fromEve), /eve is no
 for (const wrong of [[], "ana", [""], null])
   assert.match((await simulate(approve({ approvers: wrong }), "go")).reason, /`approvers` must/);
 
-// A new answer must not lack a field beside an unknown key.
+// A new answer must not have a mistyped key.
 const Guest = z.object({ name: z.string(), nights: z.number().default(1) });
 const Tree = z.object({ label: z.string().optional(), parts: z.array(z.lazy(() => Tree)) });
 const Pet = z.discriminatedUnion("kind", [
@@ -52,6 +52,7 @@ const verdicts = [
   [Pet, { kind: "dog", trick: 2 }, /unknown "trick"/],
   [z.number(), "19,90", /expected number/],
   [Guest, { name: "Ana" }],
+  [Guest, { name: "Ana", user: "bob" }],
   [Guest, { name: "Ana", nights: 3, remark: "late" }],
   [Guest.loose(), typo],
   [z.preprocess(({ name, night }) => ({ name, nights: night }), Guest), typo],

@@ -13,7 +13,7 @@ import { consentIn, onlyTests, usesAsText } from "./inspection/approvals.js";
 import { type AskOptions, fits } from "./questions.js";
 import { gapsFor, InvalidValue, type Schema, validated } from "./schemas.js";
 import type { Asked } from "./snapshots.js";
-import { withoutUnknownKeys } from "./unknown-keys.js";
+import { typosIn, withoutUnknownKeys } from "./unknown-keys.js";
 import { isEqual, parseJson, printedJson, storedCopy } from "./values.js";
 import type { Fields } from "./wire.js";
 
@@ -114,7 +114,7 @@ export class AnswerRules {
 /**
  * The output of a schema for an answer. A person types text, also for a number or a yes.
  *
- * An answer that `isNew` must also have no unknown key beside a missing field. A task may have acted
+ * An answer that `isNew` must also have no mistyped key in place of a field. A task may have acted
  * on an older one.
  */
 export async function validatedAnswer(
@@ -129,7 +129,7 @@ export async function validatedAnswer(
     if (input !== undefined) validation = await validated(schema, input, "answer");
   }
   if (!isNew) return validation;
-  const gaps = gapsFor(schema, input);
+  const gaps = typosIn(gapsFor(schema, input));
   if (!gaps.length) return validation;
   if (!(validation instanceof InvalidValue)) {
     // A schema can read keys that it does not declare, for example to rename them.

@@ -45,9 +45,32 @@ export function schemaLike(value: unknown, depth = 0): Fields {
   return { properties: Object.fromEntries(fields) };
 }
 
+function plain(name: string): string {
+  return name.replaceAll("_", "").toLowerCase();
+}
+
+/** The gaps, with only the keys that look like mistyped fields. Any other key is further data. */
+export function typosIn(gaps: Gap[]): Gap[] {
+  return gaps
+    .map(({ path, missing, unknown }) => ({
+      path,
+      missing: missing.filter((field) => unknown.some((key) => isTypo(plain(key), plain(field)))),
+      unknown: unknown.filter((key) => missing.some((field) => isTypo(plain(key), plain(field)))),
+    }))
+    .filter((gap) => gap.missing.length);
+}
+
+/** Whether two names become equal if each loses at most one letter. */
+function isTypo(key: string, field: string): boolean {
+  if (Math.abs(key.length - field.length) > 1) return false;
+  const variants = (name: string) =>
+    Array.from({ length: name.length + 1 }, (_, at) => name.slice(0, at) + name.slice(at + 1));
+  const ofField = new Set(variants(field));
+  return variants(key).some((each) => ofField.has(each));
+}
+
 /** The missing fields with an unknown key that differs from them only in case or underscores. */
 export function misspellingsIn({ missing, unknown }: Gap): { field: string; key: string }[] {
-  const plain = (name: string) => name.replaceAll("_", "").toLowerCase();
   const keys = new Map(unknown.map((key) => [plain(key), key]));
   return missing.flatMap((field) => {
     const key = keys.get(plain(field));

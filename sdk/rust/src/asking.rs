@@ -53,7 +53,7 @@ impl RunningTask {
     /// function starts again, and this call returns the answer. So the work before it belongs into [steps](Self::step). The
     /// question must be the same in each run, unless it has a [`name`](crate::Ask::name).
     ///
-    /// If an answer does not fit `T`, or lacks a field beside an unknown key, the caller gets the question again, with the reason.
+    /// If an answer does not fit `T`, or has a mistyped key, the caller gets the question again, with the reason.
     pub async fn ask<T: DeserializeOwned>(
         &self,
         question: &(impl Serialize + ?Sized),

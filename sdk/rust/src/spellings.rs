@@ -50,7 +50,6 @@ impl<'a> Gap<'a> {
     /// Names each field that has its default although a key spells it in another way. The key is not
     /// taken, because open tasks have already acted on the default.
     pub fn warn_of_other_spellings(&self) {
-        let folded = |name: &str| name.replace('_', "").to_lowercase();
         for field in &self.missing {
             let Some(key) = self.unknown.iter().find(|key| folded(key) == folded(field)) else {
                 continue;
@@ -142,7 +141,28 @@ pub(crate) fn typing_error<T: DeserializeOwned>(value: &Value) -> Option<String>
     gaps.into_iter().find_map(|mut gap| {
         gap.missing
             .retain(|name| !is_filled::<T>(value, gap.object, name));
-        let (missing, unknown) = (gap.missing.join(", "), gap.unknown.join(", "));
-        (!missing.is_empty()).then(|| format!("it lacks {missing}, and has the unknown {unknown}"))
+        gap.missing.iter().find_map(|field| {
+            let key = gap.unknown.iter().find(|key| is_typo(key, field))?;
+            Some(format!("it lacks {field}, and has the unknown {key}"))
+        })
     })
+}
+
+/// Whether two names become equal if each loses at most one letter. Any other key is further data, such
+/// as the id of a form.
+fn is_typo(key: &str, field: &str) -> bool {
+    let (key, field) = (folded(key), folded(field));
+    key.chars().count() <= field.chars().count() + 1
+        && !variants_of(&key).is_disjoint(&variants_of(&field))
+}
+
+fn variants_of(name: &str) -> BTreeSet<String> {
+    let without =
+        |(at, letter): (usize, char)| format!("{}{}", &name[..at], &name[at + letter.len_utf8()..]);
+    let shortened = name.char_indices().map(without);
+    shortened.chain([name.to_owned()]).collect()
+}
+
+fn folded(name: &str) -> String {
+    name.replace('_', "").to_lowercase()
 }

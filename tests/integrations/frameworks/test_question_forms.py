@@ -150,7 +150,7 @@ async def test_each_channel_shows_the_question(way: str, broker: ServerProcess, 
             return
         for mistake, word in (
             ({"granted_amount": "19,90"}, "integer"),
-            ({"granded": 5}, "granded"),
+            ({"granded_amount": 5}, "granded"),
         ):
             await task.answer(mistake, question=first)
             first = await next_question(task, after=first)

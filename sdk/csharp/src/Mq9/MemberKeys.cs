@@ -14,7 +14,7 @@ namespace Mq9;
 /// case or underscores.
 /// </param>
 /// <param name="refusesTypos">
-/// An unknown key beside a missing member is an error, and so is a number that no constant has.
+/// A mistyped key for a missing member is an error, and so is a number that no constant has.
 /// </param>
 internal sealed class MemberKeys(
     JsonSerializerOptions options,
@@ -143,13 +143,27 @@ internal sealed class MemberKeys(
             }
             missing.Add(member.Name);
         }
-        if (refusesTypos && unknown is [_, ..] && missing is [_, ..])
+        foreach (var name in refusesTypos ? missing : [])
         {
-            var (fields, others) = (string.Join(", ", missing), string.Join(", ", unknown));
-            throw Typo($"The field {fields} is missing, and the key {others} is unknown", path);
+            if (unknown.Find(each => IsTypo(Folded(each), Folded(name))) is { } key)
+            {
+                throw Typo($"The field {name} is missing, and the key {key} is unknown", path);
+            }
         }
         return renamed;
     }
+
+    /// <summary>
+    /// Whether two names become equal if each loses at most one letter. Any other key is further
+    /// data, such as the id of a form.
+    /// </summary>
+    private static bool IsTypo(string key, string name) =>
+        key.Length <= name.Length + 1 && VariantsOf(key).Intersect(VariantsOf(name)).Any();
+
+    private static IEnumerable<string> VariantsOf(string name) =>
+        Enumerable.Range(0, name.Length).Select(at => name.Remove(at, 1)).Append(name);
+
+    private static string Folded(string name) => name.Replace("_", "").ToUpperInvariant();
 
     /// <summary>The key under which the JSON names a derived type, if it names one.</summary>
     private string? DiscriminatorKey(JsonElement json, JsonTypeInfo declared, string path)

@@ -7,9 +7,11 @@ import com.google.gson.annotations.SerializedName;
 import java.lang.reflect.Field;
 import java.lang.reflect.Modifier;
 import java.util.ArrayList;
+import java.util.Collections;
 import java.util.HashSet;
 import java.util.LinkedHashMap;
 import java.util.List;
+import java.util.Locale;
 import java.util.Map;
 import java.util.Optional;
 import java.util.Set;
@@ -70,14 +72,37 @@ final class FieldKeys {
                         missing.add(name);
                     }
                 });
-        if (Tolerance.current() == Tolerance.NEW_ANSWER
-                && !unknown.isEmpty()
-                && !missing.isEmpty()) {
-            String text = "the field %s is missing, and the key %s is unknown, at path $";
-            throw new JsonParseException(
-                    text.formatted(String.join(", ", missing), String.join(", ", unknown)));
+        if (Tolerance.current() == Tolerance.NEW_ANSWER) {
+            missing.forEach(name -> checkSpelling(name, unknown));
         }
         optionals.forEach(name -> object.putIfAbsent(name, JsonNull.INSTANCE));
+    }
+
+    /**
+     * Refuses a key that equals the name if each loses at most one letter. Any other key is further
+     * data, such as the id of a form.
+     */
+    private static void checkSpelling(String name, List<String> unknown) {
+        String field = folded(name);
+        for (String key : unknown) {
+            if (folded(key).length() <= field.length() + 1
+                    && !Collections.disjoint(variantsOf(folded(key)), variantsOf(field))) {
+                String text = "the field %s is missing, and the key %s is unknown, at path $";
+                throw new JsonParseException(text.formatted(name, key));
+            }
+        }
+    }
+
+    private static Set<String> variantsOf(String name) {
+        Set<String> variants = new HashSet<>(Set.of(name));
+        for (int at = 0; at < name.length(); at++) {
+            variants.add(name.substring(0, at) + name.substring(at + 1));
+        }
+        return variants;
+    }
+
+    private static String folded(String name) {
+        return name.replace("_", "").toLowerCase(Locale.ROOT);
     }
 
     private boolean takeSimilar(
