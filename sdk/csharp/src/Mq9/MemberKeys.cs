@@ -31,8 +31,9 @@ internal sealed class MemberKeys(
     public JsonElement Align(JsonElement json, Type type) =>
         Changed(json, type, "$") is { } text ? JsonElement.Parse(text, Values.Reading) : json;
 
+    /// <summary>A leading underscore marks another key, such as _id of a database.</summary>
     private static bool IsSimilar(string key, string name) =>
-        key.Replace("_", "").Equals(name.Replace("_", ""), StringComparison.OrdinalIgnoreCase);
+        key.StartsWith('_') == name.StartsWith('_') && Folded(key) == Folded(name);
 
     private static bool IsRead(JsonPropertyInfo member) =>
         member.Set is not null || member.AssociatedParameter is not null;

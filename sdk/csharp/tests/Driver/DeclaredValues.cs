@@ -94,7 +94,7 @@ internal static class DeclaredValues
         Equal(Read<Line[]>("""[{"unit_price": "19.90"}]""")[0], new(19.90m));
         Equal(Read<Dictionary<string, Line>>("""{"a_b": {"UNIT_PRICE": 2}}""")["a_b"], new(2));
         Equal(Read<Line>("""{"unit_price": 1, "unitPrice": 2}"""), new(2));
-        Equal(Read<Line>("""{"price": 1}"""), new(0));
+        Equal(Read<Line>("""{"price": 1, "_unitPrice": {}}"""), new(0));
         Equal(Read<Payment>("""{"$type": "transfer", "bank_code": 7}"""), new Transfer(7));
     }
 

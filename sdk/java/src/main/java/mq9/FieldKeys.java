@@ -123,7 +123,8 @@ final class FieldKeys {
         return false;
     }
 
+    /** A leading underscore marks another key, such as `_id` of a database beside `id`. */
     private static boolean isSimilar(String key, String name) {
-        return key.replace("_", "").equalsIgnoreCase(name.replace("_", ""));
+        return key.startsWith("_") == name.startsWith("_") && folded(key).equals(folded(name));
     }
 }

@@ -207,11 +207,10 @@ final class JsonScalars implements TypeAdapterFactory {
             }
             boolean isBoolean = type == boolean.class || type == Boolean.class;
             Tolerance tolerance = Tolerance.current();
-            // A form sends an empty text for a box that is not checked.
             boolean meansFalse =
                     isBoolean
                             && token == JsonToken.STRING
-                            && (text.isEmpty() || tolerance == Tolerance.ACCEPTED_ANSWER);
+                            && (meansNo(text) || tolerance == Tolerance.ACCEPTED_ANSWER);
             boolean isStrict =
                     tolerance == Tolerance.NEW_ANSWER || Boolean.getBoolean(STRICT_ENUMS);
             if (isStrict || !(type.isEnum() || meansFalse)) {
@@ -225,6 +224,12 @@ final class JsonScalars implements TypeAdapterFactory {
             }
             return (T) fallback;
         }
+    }
+
+    /** A form sends an empty text for a box that is not checked. */
+    private static boolean meansNo(String text) {
+        return Boolean.FALSE.equals(Consent.in(text))
+                || text.strip().matches("(?i)|0|f|off|none|null|disabled");
     }
 
     /** The error for the value that the reader has just returned. */
