@@ -17,9 +17,9 @@ from langchain_core.messages import AIMessageChunk, message_chunk_to_message
 from langchain_core.outputs import ChatGenerationChunk, ChatResult
 from langchain_core.runnables import RunnableConfig, ensure_config
 
-from mq9.adapters import notify_of_unrecorded, observed_call
+from mq9.adapters import is_of_program, notify_of_unrecorded, observed_call
 from mq9.integrations.durable.agent_run import setting
-from mq9.integrations.durable.failures import refuses_stream_options
+from mq9.integrations.durable.failures import REFUSED_STATUSES, refuses_stream_options
 from mq9.integrations.langgraph.checkpoints import TaskSaver
 from mq9.integrations.langgraph.models import ModelSteps
 
@@ -69,18 +69,24 @@ def _server_of(model: Any) -> str:
 def _variants(model: Any) -> list[Any]:
     """Return the models to try: first one that asks for the usage, if the program has not decided.
 
-    `ChatOpenAI` does so only without a base URL, because some servers refuse the field.
+    `ChatOpenAI` does so only without a base URL, because some servers refuse the field. A class of
+    the program can keep state in its object, which a copy would lose.
     """
-    if getattr(model, "stream_usage", True) is not None or _server_of(model) in _without_usage:
+    is_undecided = getattr(model, "stream_usage", True) is None and not is_of_program(type(model))
+    if not is_undecided or _server_of(model) in _without_usage:
         return [model]
     return [model.model_copy(update={"stream_usage": True}), model]
 
 
 def _check_refusal(model: Any, variant: Any, failure: Exception) -> None:
-    """Raise the failure, unless only the request for the usage has caused it."""
-    if variant is model or not refuses_stream_options(failure):
+    """Raise the failure, unless the request for the usage can have caused it.
+
+    Not every server names the field that it refuses. Such a one gets both variants each time.
+    """
+    if variant is model or getattr(failure, "status_code", None) not in REFUSED_STATUSES:
         raise failure
-    _without_usage.add(_server_of(model))
+    if refuses_stream_options(failure):
+        _without_usage.add(_server_of(model))
 
 
 # --- Whole responses ------------------------------------------------------------------------------

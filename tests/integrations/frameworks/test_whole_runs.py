@@ -106,7 +106,7 @@ async def test_run_outside_the_adapter_gets_a_notice(
 async def test_stream_has_its_tokens(way: str, chat: Chat) -> None:
     def refuse_options(request: httpx.Request) -> httpx.Response:
         if b"stream_options" in request.content:
-            return httpx.Response(400, json={"error": {"message": "unknown: stream_options"}})
+            return httpx.Response(400, json={"error": {"message": "invalid request"}})
         with httpx.Client() as client:
             return httpx.Response(200, content=client.send(request).content)
 
@@ -123,6 +123,23 @@ async def test_stream_has_its_tokens(way: str, chat: Chat) -> None:
     usage = (await task.status()).usage
     assert (usage.model_calls, usage.input_tokens) == (1, 0 if way == "refused" else INPUT_TOKENS)
     assert [each.name for each in await task.steps()].count("model") == 1
+
+
+async def test_model_of_the_program_keeps_its_state(chat: Chat) -> None:
+    class Counted(ChatOpenAI):
+        requests: int = 0
+
+        def _get_request_payload(self, *args: Any, **options: Any) -> Any:
+            self.requests += 1
+            return super()._get_request_payload(*args, **options)
+
+    model = Counted(model="m", base_url=chat_model(chat.models).openai_api_base, api_key="key")
+
+    def node(_: Any) -> None:
+        model.invoke("go")
+
+    await simulate(langgraph.graph_worker(graph_of(node)), "go")
+    assert model.requests == 1
 
 
 # --- The context of a conversation ----------------------------------------------------------------
