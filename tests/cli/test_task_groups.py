@@ -32,9 +32,8 @@ RECORDS = [{"order": 1, "items": ["tea"]}, {"order": 2}]
         ("\ufeff" + json.dumps(RECORDS, indent=2).replace("\n", "\r\n"), 1),
         (json.dumps(RECORDS[0]) + "\n" + json.dumps(RECORDS[1], indent=2), 2),
         ('[\n{"order": 1},\n{"order": 2},\n]\n', 1),
-        ("// orders\n" + json.dumps(RECORDS, indent=2), 2),
     ],
-    ids=["array", "from Windows", "objects", "last comma", "comment"],
+    ids=["array", "from Windows", "objects", "last comma"],
 )
 def test_json_with_several_lines_is_not_cut_into_tasks(offline: Cli, text: str, line: int) -> None:
     done = offline("task", "submit-many", "box", stdin=text)
@@ -47,6 +46,7 @@ def test_lines_that_resemble_json_stay_tasks(cli: Cli, box: str) -> None:
         return cli.ok("task", "submit-many", box, "--json", *options, stdin=text).json["count"]
 
     assert count('{"order": 1}\n[2]\n[urgent] call Ann\n') == 3
+    assert count('ERROR with the body\n{\n  "code": 7\n}\n') == 4
     assert count("[\n1\n]\n", "--type", "text") == 3
 
 

@@ -18,7 +18,7 @@ from mq9.errors import error
 _NO_SPACE: Final = re.compile(r"\S")
 _LINE_BREAK: Final = re.compile(r"[\r\n]")
 # Such a line begins indented JSON, also if that is cut off or has a mistake further down.
-_ONLY_OPENING: Final = re.compile(r"(?<![^\r\n])[ \t]*+[\[{][\[{ \t]*+[\r\n]")
+_ONLY_OPENING: Final = re.compile(r"\s*+([\[{])[\[{ \t]*+[\r\n]")
 # Only the end of each value matters, and Python refuses to convert very long integers.
 _decoder: Final = json.JSONDecoder(parse_int=str)
 
@@ -68,7 +68,7 @@ def _json_over_several_lines(text: str) -> int:
     """Return the line in which such an array or object begins, or 0 if there is none.
 
     The search ends at the first thing that is no JSON, because then the file is plain text, unless
-    a line has only opening brackets.
+    that line has only opening brackets.
     """
     end = 0
     while (first := _NO_SPACE.search(text, end)) and first[0] in "[{":
@@ -79,8 +79,8 @@ def _json_over_several_lines(text: str) -> int:
             break
         if _LINE_BREAK.search(text, start, end):
             return _line_at(text, start)
-    opening = _ONLY_OPENING.search(text, end)
-    return 0 if opening is None else _line_at(text, opening.start())
+    opening = _ONLY_OPENING.match(text, end)
+    return 0 if opening is None else _line_at(text, opening.start(1))
 
 
 def _line_at(text: str, position: int) -> int:
