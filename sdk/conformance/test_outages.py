@@ -175,6 +175,8 @@ async def test_limits_with_an_unreachable_broker(outage: Outage, sdk: Driver) ->
     codes = await limited_calls(client, "box~token", "box/t1", "box/g1")
     if sdk.language == "go":  # The end of a context can come before the error of the connection.
         assert set(codes) <= {"UNAVAILABLE", "TIMEOUT"}
+    elif sdk.language == "python":  # The outage is shorter than the deadline of the client.
+        assert codes == ["TIMEOUT"] * 6
     elif sdk.language == "js":  # Its `results` has always reported the outage.
         assert codes == ["UNAVAILABLE"] * 6
     elif sdk.language == "csharp":  # Its programs catch only a timeout around `ReceiveAsync`.

@@ -172,7 +172,8 @@ class Inbox:
                 if isinstance(failure, Closed):
                     raise
                 if isinstance(failure, UnavailableError) and not limit.left_s:
-                    raise
+                    connection = self._client.channel.connection
+                    raise connection.error_at_limit(failure, self._client.timeout_s) from None
                 self._log_retry(failure)
                 await asyncio.sleep(min(next(pauses_s), limit.left_s))
             if not waiter.done() and not limit.left_s:

@@ -217,7 +217,10 @@ class TaskReader:
             try:
                 reply = await self.request(partial(self._wait_once, limit))
             except UnavailableError as failure:
-                _check_retry(failure, _now_s() + limit.left_s, f"task {self.id}")
+                if not limit.left_s:
+                    connection = self.client.channel.connection
+                    raise connection.error_at_limit(failure, self.client.timeout_s) from None
+                _check_retry(failure, math.inf, f"task {self.id}")
                 continue
             if "moved_to" in reply:
                 self.address = reply["moved_to"]

@@ -32,6 +32,7 @@ import logging
 import ssl
 import sys
 from collections.abc import AsyncIterator, Callable, Iterable
+from datetime import UTC, datetime
 from functools import partial
 from typing import Final, TypeVar
 
@@ -48,7 +49,7 @@ from mq9.client.transport.pubsub import Msg, PubSub
 from mq9.client.transport.retry import Attempts, Closed, LinkRejected, ResponseLost
 from mq9.client.transport.servers import Server, other_server, redacted, server_list
 from mq9.common.config.limits import HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX
-from mq9.errors import Mq9Error, UnavailableError, error
+from mq9.errors import Mq9Error, RequestTimeout, UnavailableError, error
 from mq9.nats.replies import Delivery, header_block, publish, read_headers
 from mq9.protocol.address import hide_owner_tokens
 from mq9.protocol.moves import LEAVE
@@ -428,6 +429,20 @@ class Connection:
         """Return the reason for an UNAVAILABLE while there is no link."""
         cause = self.monitor.health.last_error
         return f"not connected to {self.dialer.where}" + (f" ({cause})" if cause else "")
+
+    def error_at_limit(self, failure: UnavailableError, patience_s: float) -> UnavailableError:
+        """Return the error of a waiting call whose own limit has passed with this failure.
+
+        Programs poll until they get no TIMEOUT. They must outlast an outage that is shorter than
+        `patience_s`, the deadline of their client, as each other call does.
+        """
+        health = self.monitor.health
+        age_s = (datetime.now(UTC) - health.since).total_seconds()
+        # A connection that is still being opened has not changed the state.
+        is_short = health.is_connected or (health.state == "reconnecting" and age_s < patience_s)
+        if isinstance(failure, Closed) or self.is_online or not is_short:
+            return failure
+        return RequestTimeout("TIMEOUT", self.why_not_connected(), status=409)
 
     async def _wait_in_line(self) -> None:
         """Wait for a link, and continue in the order of the calls.
