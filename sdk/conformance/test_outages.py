@@ -178,7 +178,7 @@ async def test_limits_with_an_unreachable_broker(outage: Outage, sdk: Driver) ->
     elif sdk.language == "python":  # The outage is shorter than the deadline of the client.
         assert codes == ["TIMEOUT"] * 6
     elif sdk.language == "js":  # Its `results` has always reported the outage.
-        assert codes == ["UNAVAILABLE"] * 6
+        assert codes == ["TIMEOUT", "TIMEOUT", "UNAVAILABLE"] * 2
     elif sdk.language == "csharp":  # Its programs catch only a timeout around `ReceiveAsync`.
         assert codes == ["UNAVAILABLE", "TIMEOUT", "TIMEOUT"] * 2
     else:

@@ -20,6 +20,7 @@ import {
   type Mq9Error,
   NotFound,
   RequestError,
+  RequestTimeout,
   UnavailableError,
 } from "./errors.js";
 import type { Reply } from "./frames.js";
@@ -51,7 +52,7 @@ import { derivedAddresses, OwnAgents } from "./own-agents.js";
 import { allMessages, firstMessages, type MessagePage, messagePage } from "./queries.js";
 import { shortReason } from "./reason.js";
 import { withRequestId } from "./request-ids.js";
-import { Attempts, type CallOptions } from "./retry.js";
+import { Attempts, type CallOptions, Closed } from "./retry.js";
 import { capabilityHeaders, ROUTE_ID, type Routing, routingFrom } from "./routing.js";
 import { checkSealOptions, type Head, newHead, newId, Sealer } from "./sealing.js";
 import { type DueOptions, dueFields, type Moment, momentS, toSeconds, wholeMs } from "./times.js";
@@ -235,6 +236,18 @@ export class CommandClient {
   /** The number of connections so far: 1 after connecting, and one more after each reconnect. */
   get generation(): number {
     return this.connection.generation;
+  }
+
+  /**
+   * The error of a waiting call whose own limit has passed with this failure. Programs poll until
+   * they get no TIMEOUT, and must outlast an outage that is shorter than the client's deadline.
+   * @internal
+   */
+  errorAtLimit(failure: unknown): unknown {
+    const { state, sinceMs } = this.health;
+    const isShort = state === "reconnecting" && Date.now() - sinceMs < this.timeoutMs;
+    const isOutage = failure instanceof UnavailableError && !(failure instanceof Closed);
+    return isOutage && isShort ? new RequestTimeout("TIMEOUT", failure.text) : failure;
   }
 
   /** See `Connection.waitFor`. @internal */

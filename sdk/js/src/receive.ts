@@ -121,7 +121,8 @@ class Inbox {
         if (receiveLoops.isEnding && !this.#message) continue;
         const isTemporary = failure instanceof UnavailableError || failure instanceof CapacityError; // too many workers wait
         const isLate = performance.now() >= endMs && failure instanceof UnavailableError;
-        if (!isTemporary || isLate || failure instanceof Closed) throw failure;
+        if (!isTemporary || isLate || failure instanceof Closed)
+          throw this.client.errorAtLimit(failure);
         this.client.logger.warn(`cannot receive from ${this.mailAddress}: ${failure}; retrying`);
         await waiter.wait(Math.min(backoff.next(), timeLeftMs(endMs)));
       }

@@ -552,7 +552,10 @@ export class Task {
       return this.#get(fields, { timeoutMs, signal });
     };
     for (let isQuestionLogged = false; ; ) {
-      const { status, hasFiles } = await this.#status(await this.#follow(endMs, get));
+      const reply = await this.#follow(endMs, get).catch((failure) => {
+        throw this.client.errorAtLimit(failure);
+      });
+      const { status, hasFiles } = await this.#status(reply);
       const completed = completedIn({ status, hasFiles });
       if (completed) return completed;
       if (performance.now() >= endMs) {
