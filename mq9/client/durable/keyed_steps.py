@@ -34,6 +34,7 @@ from mq9.client.replay.positions import SERIES_CHARS, Positions, wording_of
 from mq9.client.replay.reports import UNDONE, UNUSED
 from mq9.client.replay.stored_errors import chain_of
 from mq9.client.runs.history import digest
+from mq9.client.runs.nested_keys import NestedKeys
 from mq9.client.runs.row_writer import Write
 from mq9.client.runs.run import ObservedCall, branch_of, current_branch, current_step, observed_call
 from mq9.client.runs.run_output import outside_sources
@@ -176,6 +177,17 @@ class KeyedSteps:
             yield
         finally:
             _has_inner_rows.reset(token)
+
+    @contextmanager
+    def with_step_key(self, key: str) -> Iterator[None]:
+        """Inside the function of a step: use another idempotency key during the block."""
+        step = current_step.get()
+        assert step is not None
+        token = current_step.set(step._replace(key=key, nested=NestedKeys(key, {})))
+        try:
+            yield
+        finally:
+            current_step.reset(token)
 
     async def step(
         self,

@@ -380,15 +380,29 @@ class RemoteAgent:
         # All anonymous callers share their sessions, so only a secret id keeps them apart.
         is_private = bool(caller) or _is_uuid(context_id)
         # An A2A agent gets the id of the context, and keeps its history itself.
-        if self._is_plain and is_private:
+        shared = session_address(caller, context_id)
+        if self._is_plain and is_private and not await self._has_task_in(shared):
             options["session"] = session = session_address(caller, context_id, self._mail_address)
             if await self._create_if_it_fits(session):
                 return await self._conversations.open_task(
                     session, lambda turn: self._post(request, options | turn, "new")
                 )
-        options["session"] = session = session_address(caller, context_id)
-        await self._client.mailbox_create(session, exist_ok=True, ttl_s=SESSION_KEEP_S)
+        options["session"] = shared
+        await self._client.mailbox_create(shared, exist_ok=True, ttl_s=SESSION_KEEP_S)
         return await self._post(request, options, "new")
+
+    async def _has_task_in(self, session: str) -> bool:
+        """Whether a context has begun in the session that all agents of its caller share.
+
+        Release 0.10 has used only this session. Such a context keeps it, because the agent's
+        function may find its own memory by that address.
+        """
+        fields = {"session": session, "limit": 1}
+        try:
+            reply = await self._client.command("TASK.LIST", self._mail_address, fields=fields)
+        except (Forbidden, NotFound, RequestError):  # Sending reports what matters of these.
+            return False
+        return bool(reply["tasks"])
 
     async def _create_if_it_fits(self, session: str) -> bool:
         """Create a session. Returns False if the prefix of a tenant makes its address too long."""

@@ -41,6 +41,7 @@ from mq9.adapters import (
     chain_of,
     consent_in,
     encode_json,
+    header,
     notify_task,
     parsed,
     public_address,
@@ -56,7 +57,7 @@ from mq9.integrations.durable.checkpointed import Earlier
 from mq9.integrations.durable.context_log import ContextLog, KeptContext
 from mq9.integrations.durable.conversation import Conversation, Upgrade
 from mq9.integrations.durable.failures import Failures, retry_after_s
-from mq9.integrations.durable.inner_calls import DISCARDED, OuterStep, outer_step
+from mq9.integrations.durable.inner_calls import DISCARDED, RENEWED, OuterStep, outer_step, renewed
 from mq9.integrations.durable.meter import Meter
 from mq9.integrations.durable.recorded_error import RecordedError
 from mq9.integrations.durable.spans import gen_ai_span
@@ -68,6 +69,7 @@ _CUT_CHARS: Final = (16_000, 4000, 1000)  # for the texts in a larger question
 _PART_CHARS_MAX: Final = 4000  # with these, a part is below its limit, also as sealed JSON
 _CHANGES: Final = "$context"  # in the value of a step that has changed the context
 _NAME_CHARS_MAX: Final = 60  # of a tool in the name of a row
+_GATEWAY_SESSIONS: Final = "a2a."  # `SESSIONS` of a2a/records.py, which needs the SDK of A2A
 _NESTED: Final = "nested agent"  # the name of its first step
 _NEW_AGENT: Final = (
     "an agent inside a tool has another prompt than in an earlier run, so it starts again. If its "
@@ -83,6 +85,8 @@ _scope: Final[ContextVar[str]] = ContextVar("scope", default="")
 _approval: Final[ContextVar[Answered | None]] = ContextVar("approval", default=None)
 # for the context of an agent that runs inside a step
 _inner_log: Final[ContextVar[ContextLog | None]] = ContextVar("inner_log", default=None)
+# whose agent inside a step raises the exceptions of its tools to the code that has started it
+_raising_run: Final[ContextVar[AgentRun | None]] = ContextVar("raising_run", default=None)
 # by the running model call; the last one counts
 _billed: Final[ContextVar[list[Usage]]] = ContextVar("billed")
 # by the id of the RunningTask, which each keeps alive
@@ -128,7 +132,9 @@ class Framework(NamedTuple):
     that have finished. It raises one of `timeouts` after it has canceled a call. `live_fields` are
     the attributes of its exceptions that refer to the agent or its context, and are never stored.
     A replay ends a failed run with a `stop`, to which the framework attaches these attributes.
-    With `skips_steps`, `place` names the part of the run in which its caller is.
+    With `skips_steps`, `place` names the part of the run in which its caller is, and
+    `renewed_scope` gives a nested agent another scope if that part polls. Its second argument is
+    the position of the last question before the agent.
     """
 
     name: str
@@ -141,6 +147,7 @@ class Framework(NamedTuple):
     live_fields: tuple[str, ...] = ()
     stop: type[Exception] = RuntimeError
     place: Callable[[], str] = str
+    renewed_scope: Callable[[str, int], str] = lambda scope, _: scope
 
 
 class ModelName(NamedTuple):
@@ -266,6 +273,18 @@ def split_options(options: dict[str, Any]) -> tuple[AgentOptions, dict[str, Any]
     return own, {name: value for name, value in options.items() if name not in own}
 
 
+def with_own_history(options: AgentOptions) -> AgentOptions:
+    """Return the options for a run to which the program passes a history.
+
+    The gateway for A2A gives each context a session, whatever the agent does. Such a conversation
+    yields to the program's history, unless the program has asked for it.
+    """
+    task = running_task.get(None)
+    session = header(task.message.headers, "mq9-session") if task is not None else None
+    is_of_gateway = session is not None and session.startswith(_GATEWAY_SESSIONS)
+    return {"conversation": False, **options} if is_of_gateway else options
+
+
 def prompt_of(payload: Any) -> str:
     """The input of a task as the message of a user. Raises TaskFailed."""
     if isinstance(payload, str):
@@ -364,6 +383,8 @@ class AgentRun:
         self.failures = Failures(framework.final)
         self.recorded_error = RecordedError(self.steps, framework.stop, framework.live_fields)
         self._framework = framework
+        # Only there, a question can interrupt the step of a tool.
+        self.is_in_graph: bool = framework.skips_steps or (outer is not None and outer.is_in_graph)
         self.streams = options.get("stream", True)
         self.holds_text = options.get("hold_text")
         self.budget: Budget = options.get("budget", Budget()).within(task.message.headers)
@@ -530,6 +551,8 @@ class AgentRun:
         # The outer step stores the changes of its inner ones too, so these have another log.
         is_own = outer_step.get() is self._outer_step
         log, has_run = self._context if is_own else _inner_log.get(), False
+        outer, first_key, key = outer_step.get(), key, renewed(key)
+        is_renewable = outer is not None and not self._precedes_question(StepKey(name, key))
 
         async def recorded() -> Any:
             nonlocal has_run
@@ -543,6 +566,8 @@ class AgentRun:
 
         value = await self._step(name, recorded, key=key, replays_errors=replays_errors)
         self._finished[name, key] += 1
+        if outer is not None and is_renewable:
+            outer.calls.add(first_key)
         if not _has_changes(value):
             return value
         if log is not None and not has_run:
@@ -561,19 +586,28 @@ class AgentRun:
         """Give the calls in the block a new scope, for a nested agent that a hook runs."""
 
         async def new_scope(_agent: str) -> str:
-            return secrets.token_hex(8)
+            return f"{secrets.token_hex(8)}@{self.steps.last_question_position()}"
 
-        prompt = self.located(prompt)
-        with setting(
-            _scope, await self.task.step(_NESTED, _step_of(agent_name, new_scope), prompt)
-        ):
+        scope = await self.task.step(_NESTED, _step_of(agent_name, new_scope), self.located(prompt))
+        question = int(scope.partition("@")[2] or 0)  # The scopes of release 0.10 have none.
+        with setting(_scope, self._framework.renewed_scope(scope, question)):
             yield
 
     @contextmanager
-    def inside_step(self, prompt: Any, agent_name: str, context: Any) -> Iterator[None]:
-        """Like `nested`, for an agent that a tool or a guardrail runs; see `is_inside_step`."""
+    def inside_step(
+        self, prompt: Any, agent_name: str, context: Any, *, hides_errors: bool = True
+    ) -> Iterator[None]:
+        """Like `nested`, for an agent that a tool or a guardrail runs; see `is_inside_step`.
+
+        Without `hides_errors`, the caller gets the exceptions of the agent's tools, and decides
+        itself whether one of them ends the task.
+        """
         log = None if context is None else ContextLog(context, self._meter.run)
-        with setting(_scope, self._inner_scope(agent_name, prompt)), setting(_inner_log, log):
+        with (
+            setting(_scope, self._inner_scope(agent_name, prompt)),
+            setting(_inner_log, log),
+            setting(_raising_run, None if hides_errors else self),
+        ):
             yield
 
     def _inner_scope(self, agent: str, prompt: Any) -> str:
@@ -607,7 +641,10 @@ class AgentRun:
         if self._discarded is None:
             rows = [] if around else await self.steps.checkpoints(DISCARDED)
             self._discarded = around.discarded if around else Counter(chain.from_iterable(rows))
-        step = OuterStep(_digest(name, key, self._finished[name, key]), self._discarded, around)
+        scope = _digest(name, key, self._finished[name, key])
+        step = OuterStep(scope, self._discarded, around, self.is_in_graph)
+        if step.has_failed_twice(self.steps.last_question_position()):
+            self.steps.notify(name, "renewed", RENEWED)
         with (
             self.steps.inner_rows(),
             setting(outer_step, step),
@@ -616,9 +653,13 @@ class AgentRun:
         ):
             try:
                 return await function()
+            except _Passing:
+                if around is not None:  # This step has no row, so its calls are those of `around`.
+                    around.calls |= step.calls
+                raise
             except Exception as failure:  # It is raised again.
-                if positions := step.discard_for(failure):
-                    await self.steps.add_checkpoint(DISCARDED, positions, wait=False)
+                if void := step.discard_for(failure, self.steps.last_question_position()):
+                    await self.steps.add_checkpoint(DISCARDED, void)  # RetryLater has no row.
                 raise
 
     async def _adding(
@@ -676,8 +717,10 @@ class AgentRun:
         return value
 
     def _precedes_question(self, step: StepKey) -> bool:
-        stored_at = self.steps.outcome_position(*step)
-        return stored_at > 0 and stored_at < self.steps.last_question_position()
+        outer = outer_step.get()
+        if outer is None or not outer.can_ask:
+            return False
+        return 0 < self.steps.outcome_position(*step) < self.steps.last_question_position()
 
     def response_position(self, scope: str, prompt: str | Prompt) -> int:
         """Return where the journal has the response that `call_model` would return, or else 0."""
@@ -772,7 +815,9 @@ class AgentRun:
         items, replays_errors = recording.get("items"), recording.get("replays_errors", False)
         self.failures.check()
         key = self.key_of(call, scope)
-        with self._watched():
+        if is_step and self.is_inside_step:
+            function = partial(self._with_step_key, self._inner_key(call), function)
+        with self._watched(is_tool=True):
             if await self.was_refused(call):
                 raise Refused
             with setting(_approval, self._approval_of(call)), setting(_scope, key):
@@ -790,6 +835,19 @@ class AgentRun:
         if (outer := outer_step.get()) is not None:
             outer.on_tool_finished()
         return result
+
+    def _inner_key(self, call: ToolCall) -> str:
+        """Return the idempotency key of a tool inside a step. It outlasts new responses."""
+        outer = outer_step.get()
+        assert outer is not None
+        equal = _digest(self.task.step_key, _scope.get(), call.name, call.arguments)
+        outer.equal_calls[equal] += 1
+        text = f"{self.task.step_key} {equal} {outer.equal_calls[equal]}"
+        return hashlib.sha256(text.encode()).hexdigest()[:32]
+
+    async def _with_step_key(self, key: str, function: Callable[[], Awaitable[Any]]) -> Any:
+        with self.steps.with_step_key(key):
+            return await function()
 
     def _approval_of(self, call: ToolCall) -> Answered | None:
         # One approval without arguments covers all operations of an editor's call.
@@ -825,26 +883,26 @@ class AgentRun:
 
         Calls with the same key keep their order.
         """
-        with self._watched():
+        with self._watched(is_tool=True):
             return await self._tracked_step(
                 name[:_NAME_CHARS_MAX], function, f"{_scope.get()} {key}"
             )
 
     def has_tool_result(self, call: ToolCall, variant: str = "") -> bool:
         """Whether `call_tool` would return a stored result."""
-        return self.steps.has_step(tool_step(call.name), key=self.key_of(call) + variant)
+        return self.steps.has_step(tool_step(call.name), key=renewed(self.key_of(call) + variant))
 
     async def check_finished(self, call: ToolCall, *, variant: str = "", scope: str = "") -> None:
         """Pause the task if a call that the framework would drop has a stored result.
 
         The model would be told of an error, and could call the tool again under its new name.
         """
-        key = self.key_of(call, scope) + variant
+        key = renewed(self.key_of(call, scope) + variant)
         await self.steps.pause_for_unused(tool_step(call.name), key, gone_text(call.name))
 
     def has_other(self, name: str, key: str) -> bool:
         """Return whether `call_other` would return a stored result."""
-        return self.steps.has_step(name[:_NAME_CHARS_MAX], key=f"{_scope.get()} {key}")
+        return self.steps.has_step(name[:_NAME_CHARS_MAX], key=renewed(f"{_scope.get()} {key}"))
 
     def key_of(self, call: ToolCall, scope: str = "") -> str:
         """Return the step key of a tool call.
@@ -940,11 +998,13 @@ class AgentRun:
         )
 
     @contextmanager
-    def _watched(self) -> Iterator[None]:
+    def _watched(self, *, is_tool: bool = False) -> Iterator[None]:
         try:
             yield
         except Exception as failure:  # the framework gets it too
-            self.failures.on_step_failed(failure)
+            reaches_caller = is_tool and _raising_run.get() is self
+            if not (reaches_caller and isinstance(failure, TaskFailed | RetryLater)):
+                self.failures.on_step_failed(failure)
             raise
 
     @contextmanager

@@ -62,6 +62,7 @@ _RENEWED: Final = (
     "a node has failed twice after {name}, so the tool runs again, as a poll must. If it must act "
     "only once, put its effect into `task.step`, and name it in `tools_with_steps`"
 )
+_RENEWED_AGENT: Final = "a node has failed twice after an agent, so it runs again, as a poll must"
 _FAILED_AFTER: Final = 7  # `ref` of the rows with the calls after which their caller failed
 # The event loop can be waiting for the calling thread, as after `batch` in a node with `async`.
 _BLOCKED_S: Final = 2.0
@@ -82,6 +83,19 @@ def place_in(node: str) -> str:
 def current_place() -> str:
     """Return `place_in` the caller's node, which is empty outside nodes."""
     return place_in(ensure_config()["metadata"].get(NODE, ""))
+
+
+def renewed_scope(scope: str, position: int) -> str:
+    """Treat the agent of another framework like a tool of its node, and return its scope."""
+    tools, place = current_tools.get(), current_place()
+    if tools is None or not place:
+        return scope
+    with tools.lock:
+        tools.entries[place].finished[scope] = position
+    if not (generation := tools.generation_of(scope)):
+        return scope
+    tools.run.steps.notify("nested agent", "renewed", _RENEWED_AGENT)
+    return f"{scope}/{generation}"
 
 
 @dataclasses.dataclass
@@ -117,6 +131,10 @@ class DirectTools:
     @classmethod
     async def open(cls, run: AgentRun, effects: Effects, responses: NodeResponses) -> Self:
         return cls(run, effects, responses, await run.steps.checkpoints(_FAILED_AFTER))
+
+    def generation_of(self, call: str) -> int:
+        """Return how many results of a call are void."""
+        return max(self.failure_counts[call] - 1, 0)
 
     def is_loop_blocked(self) -> bool:
         """Whether the caller must not wait for the event loop, which may be waiting for it."""
@@ -192,7 +210,12 @@ class _Call:
             entry.call_count += 1
         text = f"{place}\n{tool.name}\n{arguments}\n{self._number}"
         key = self._call = hashlib.sha256(text.encode(errors="replace")).hexdigest()[:24]
-        self._generation = max(tools.failure_counts[self._call] - 1, 0)
+        self._outer = outer_step.get()  # Inside a step, that step's failures count.
+        self._generation = (
+            tools.generation_of(self._call)
+            if self._outer is None
+            else self._outer.discarded[self._call]
+        )
         if self._generation:
             key, position = f"{key}/{self._generation}", f"{position}/{self._generation}"
         self._step = StepKey(tool_step(tool.name), key, position)
@@ -238,12 +261,17 @@ class _Call:
     def result_in(self, stored: dict[str, Any]) -> Any:
         """Return a stored result as the answer to this call."""
         _on_finished()
-        self._entry.finished[self._call] = self._tools.stored_at[self._step.key]
+        self._on_stored(self._tools.stored_at[self._step.key])
         result = result_in(stored)
         for message in tool_messages_in(result):
             if self._id is not None and message.tool_call_id == stored.get("id"):
                 message.tool_call_id = self._id
         return result
+
+    def _on_stored(self, position: int) -> None:
+        self._entry.finished[self._call] = self._tools.stored_at[self._step.key] = position
+        if self._outer is not None and position >= self._steps.last_question_position():
+            self._outer.calls.add(self._call)
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -251,7 +279,7 @@ class _Call:
         outer = observed_call.get()
         if self._steps.finished_at(self._step.position) is not None:
             self._steps.notify(self._step.name, "differs", _DIFFERS)
-        if self._generation:
+        if self._generation and self._outer is None:
             self._steps.notify(self._step.name, "renewed", _RENEWED)
         self._tools.on_running(self._place)
         try:
@@ -263,7 +291,7 @@ class _Call:
         except BaseException as failure:  # It is raised again.
             self._numbers.discard(self._number)  # The next equal call takes this place.
             self._tools.on_raised(self._place, failure)
-            self._tools.failures.append(failure)
+            _on_failed(self._tools, failure, is_inner=True)
             self._tools.responses.on_raised(self._place, failure)
             raise
         finally:
@@ -292,8 +320,7 @@ class _Call:
         if self._id is not None:
             stored["id"] = self._id
         # A run that continues from a checkpoint has not received the answers before it.
-        position = max(self._steps.position, self._steps.last_question_position())
-        self._tools.stored_at[self._step.key] = self._entry.finished[self._call] = position
+        self._on_stored(max(self._steps.position, self._steps.last_question_position()))
         self._tools.results[self._node][self._step.key] = stored
         self._tools.responses.on_finished(self._place)
         return stored
@@ -348,14 +375,20 @@ def _on_finished() -> None:
         outer.on_tool_finished()
 
 
+def _on_failed(tools: DirectTools, failure: BaseException, *, is_inner: bool) -> None:
+    tools.failures.append(failure)
+    if is_inner and isinstance(failure, Exception) and (outer := outer_step.get()) is not None:
+        outer.on_call_failed(failure)
+
+
 @contextmanager
-def _noting_failure() -> Iterator[None]:
+def _noting_failure(tool: BaseTool) -> Iterator[None]:
     """Enclose a tool that this module does not store, whose exception is not that of its node."""
     try:
         yield
     except Exception as failure:  # It is raised again.
         if (tools := current_tools.get()) is not None:
-            tools.failures.append(failure)
+            _on_failed(tools, failure, is_inner=not is_step_of_node(tool))
         raise
 
 
@@ -377,13 +410,13 @@ def wrap_tools() -> None:
 
     def run_once(tool: BaseTool, tool_input: Any, *args: Any, **options: Any) -> Any:
         if (call := _call_of(tool, tool_input, options)) is None:
-            with _noting_failure():
+            with _noting_failure(tool):
                 return run(tool, tool_input, *args, **options)
         return call.run(partial(run, tool, tool_input, *args))
 
     async def arun_once(tool: BaseTool, tool_input: Any, *args: Any, **options: Any) -> Any:
         if (call := _call_of(tool, tool_input, options)) is None:
-            with _noting_failure():
+            with _noting_failure(tool):
                 return await arun(tool, tool_input, *args, **options)
         return await call.run_async(partial(arun, tool, tool_input, *args))
 

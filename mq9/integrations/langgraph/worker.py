@@ -32,7 +32,14 @@ from mq9 import RunningTask, current_task
 from mq9.common.files import exact_json
 from mq9.errors import error
 from mq9.integrations.agent_output import AgentOutput, Hold
-from mq9.integrations.durable.agent_run import AgentRun, Framework, open_run, setting, split_options
+from mq9.integrations.durable.agent_run import (
+    AgentRun,
+    Framework,
+    open_run,
+    setting,
+    split_options,
+    with_own_history,
+)
 from mq9.integrations.durable.context_log import WorkerContext
 from mq9.integrations.durable.streamed_run import OnEvent, StreamedRun
 from mq9.integrations.langgraph.breakpoints import find_breakpoints, levels_of
@@ -45,7 +52,12 @@ from mq9.integrations.langgraph.conversation import (
     upgrade,
     without_lone_prompt,
 )
-from mq9.integrations.langgraph.direct_tools import current_place, current_tools, wrap_tools
+from mq9.integrations.langgraph.direct_tools import (
+    current_place,
+    current_tools,
+    renewed_scope,
+    wrap_tools,
+)
 from mq9.integrations.langgraph.effects import Effects, open_effects
 from mq9.integrations.langgraph.graph_calls import GraphCall, Lineage, graph_call
 from mq9.integrations.langgraph.guardrails import can_refuse_text
@@ -156,6 +168,7 @@ def _worker(
         skips_steps=True,
         upgrade=partial(upgrade, serde),
         place=current_place,
+        renewed_scope=renewed_scope,
     )
     holds_text = own.get("hold_text", can_refuse_text(graph))
     given = WorkerContext(others.get("context"), "context", is_kept=own.get("keep_context", False))
@@ -169,7 +182,8 @@ def _worker(
     async def work_with(context: Any, payload: Any, task: RunningTask, call: GraphCall) -> Any:
         output = AgentOutput(task, graph.get_name())
         origin = msgspec.to_builtins(call.lineage)
-        async with open_run(framework, graph.get_name(), None, own, origin=origin) as run:
+        chosen = with_own_history(own) if _has_history(payload) else own
+        async with open_run(framework, graph.get_name(), None, chosen, origin=origin) as run:
             call.lineage = msgspec.convert(run.origin or {}, Lineage)
             run.steps.owners = call.lineage.owners
             thread_id = _thread_id(task) + call.lineage.thread_suffix
@@ -363,6 +377,11 @@ def _is_message(graph: Graph, payload: Any) -> bool:
     A function with `@entrypoint` has one value and no state, so it gets the text unchanged.
     """
     return isinstance(payload, str) and not isinstance(graph.output_channels, str)
+
+
+def _has_history(payload: Any) -> bool:
+    messages = payload.get(MESSAGES) if isinstance(payload, dict) else None
+    return isinstance(messages, list) and len(messages) > 1
 
 
 def _first_messages(payload: str, quotation: str) -> Any:

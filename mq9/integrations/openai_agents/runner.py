@@ -43,6 +43,7 @@ from mq9.integrations.durable.agent_run import (
     open_run,
     prompt_of,
     split_options,
+    with_own_history,
 )
 from mq9.integrations.durable.context_log import WorkerContext
 from mq9.integrations.durable.streamed_run import OnEvent, StreamedRun
@@ -64,6 +65,7 @@ _FRAMEWORK: Final = Framework(
     stop=AgentsException,
 )
 _SESSION: Final = "a session of the SDK would get each message again in each run: submit with `session` and `context`"
+_HISTORY_OPTIONS: Final = ("conversation_id", "previous_response_id")
 _copies: Final[ContextVar[Copies | None]] = ContextVar("copies", default=None)
 
 _Start = Callable[..., Awaitable[RunResult]]  # It has the parameters of `Runner.run`.
@@ -136,12 +138,12 @@ async def _run_agent(
     own, others = split_options(options)
     if reason := _obstacle(agent, others):
         raise TaskFailed(reason)
+    if others.keys() & _HISTORY_OPTIONS or (isinstance(prompt, list) and len(prompt) > 1):
+        own = with_own_history(own)
     _watch_runner()  # The program can have set its own since the import.
     async with open_run(_FRAMEWORK, agent.name, prompt, own) as run:
         conversation = run.conversation
-        if conversation.items and (
-            others.get("conversation_id") or others.get("previous_response_id")
-        ):
+        if conversation.items and any(map(others.get, _HISTORY_OPTIONS)):
             raise TaskFailed(
                 "with conversation_id or previous_response_id, OpenAI has the history: pass conversation=False"
             )
@@ -314,7 +316,7 @@ class _NestedRunner(AgentRunner):
             async with copies.run.nested(prompt, agent.name) if can_store else nullcontext():
                 with _scope_inside_step(copies, agent, prompt, options):
                     result = await self._inner.run(agent, input, **options)
-        _notify_of_approvals(result)
+        _on_nested_end(copies, result)
         return result
 
     def run_sync(self, starting_agent: Agent[Any], input: Any, **options: Any) -> RunResult:  # noqa: A002  # as in the SDK
@@ -347,7 +349,7 @@ class _NestedRunner(AgentRunner):
         ):
             result = self._inner.run_streamed(agent, input, **options)
         if not is_tool:
-            _after(result, _notify_of_approvals)
+            _after(result, partial(_on_nested_end, copies))
         return result
 
 
@@ -362,6 +364,18 @@ def _scope_inside_step(
     if not copies.run.is_inside_step:
         return nullcontext()
     return copies.run.inside_step(prompt, agent.name, _context_in(options))
+
+
+def _on_nested_end(copies: Copies, result: RunResult | RunResultStreaming) -> None:
+    """Give the program its own agents back, unless the run must continue with the copies."""
+    if result.interruptions:
+        _notify_of_approvals(result)
+        return
+    for each in (result, *result.new_items):
+        fields = vars(each)
+        for name, value in fields.items():
+            if isinstance(value, Agent):
+                fields[name] = copies.original(value)
 
 
 def _notify_of_approvals(result: RunResult | RunResultStreaming) -> None:

@@ -29,6 +29,7 @@ from mq9.integrations.durable.agent_run import (
     prompt_of,
     split_options,
     tool_name_for,
+    with_own_history,
 )
 from mq9.integrations.durable.context_log import WorkerContext
 from mq9.integrations.durable.conversation import Conversation
@@ -96,6 +97,8 @@ async def run_agent(
             own["conversation"],
             own["conversation"] is None,
         )
+    if "message_history" in others:
+        own = with_own_history(own)
     others.setdefault("infer_name", False)  # each agent would get the name of the variable below
     async with open_run(
         _FRAMEWORK, agent.name or "", prompt, own, description=_description_of(agent)
@@ -339,8 +342,9 @@ async def _run_of_hook(
 async def _run_inside_step(
     run: AgentRun, iterate: Callable[..., Any], agent: Any, prompt: Any, options: dict[str, Any]
 ) -> AsyncIterator[Any]:
+    name = agent.name or _description_of(agent)
     with (
-        run.inside_step(prompt, agent.name or _description_of(agent), options.get("deps")),
+        run.inside_step(prompt, name, options.get("deps"), hides_errors=False),
         _durable(agent, run, None, options),
     ):
         async with iterate(agent, prompt, **options) as nodes:

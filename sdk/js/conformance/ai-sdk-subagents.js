@@ -42,11 +42,25 @@ for (const start of starts) {
   const outcome = await simulate(withReplay(agentWorker(agentWith("delegate", delegate))), "go");
   assert.deepEqual([refunds, clerk.settings.model.calls.length, texts[0]], [1, 2, texts[1]]);
   assert.match(outcome.result, /refund\W+1/);
-  assert.match(namesOf(outcome), /model,tool refund,model,tool delegate,model$/);
+  assert.match(namesOf(outcome), /model,tool refund,model,tool deferred,tool delegate,model$/);
   assert.equal(clerk.settings.tools.refund.execute, execute);
 }
 
-// Neither does a hook. A tool that waits runs in each replay, with a notice.
+// A tool that polls gets new results after its second RetryLater, with the same idempotency key.
+for (const start of starts.slice(0, 2)) {
+  const keys = [];
+  const reads = [];
+  const scout = agentWith("state", () => keys.push(currentTask().stepKey));
+  const poll = async () => {
+    await start(scout, "Look");
+    reads.push(keys.length);
+    if (keys.length < 3) throw new RetryLater(1000);
+  };
+  const outcome = await simulate(withReplay(agentWorker(agentWith("poll", poll))), "go");
+  assert.deepEqual([outcome.state, reads, new Set(keys).size], ["completed", [1, 1, 2, 3], 1]);
+}
+
+// A hook repeats no call either. A tool that waits runs in each replay, with a notice.
 for (const waits of [false, true]) {
   let lookUps = 0;
   const lookUp = () => (waits ? currentTask().ask("City?", { type: "string" }) : ++lookUps);

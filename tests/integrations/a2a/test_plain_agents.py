@@ -25,6 +25,7 @@ from google.protobuf.json_format import MessageToDict
 import mq9
 from mq9.access.identities import new_api_key
 from mq9.common.config.limits import A2A_CONTEXT_BYTES_MAX
+from mq9.integrations.a2a.records import session_address
 from mq9.integrations.a2a.remote_agent import RemoteAgent
 from tests.integrations.a2a.scenario_requests import DEADLINE_S
 
@@ -84,6 +85,16 @@ async def test_context_gives_an_agent_its_turns_with_one_caller(client, caller, 
         assert await recalled(plain(client, other), "Hi.", caller, context_id) == ""
         assert await recalled(agent, "Who am I?", caller, context_id) == "I am Ann."
         assert (await agent.list(ListTasksRequest(context_id=context_id), caller)).total_size == 2
+
+
+async def test_context_of_0_10_keeps_its_session(client):
+    session = session_address("ann", "1")
+    await client.mailbox_create(session, exist_ok=True)
+    async with serving(client, recall) as address:
+        await (await client.submit(address, "One", session=session)).result()
+        await plain(client, address).send(say("Two", context_id="1"), "ann")
+        reply = await client.command("TASK.LIST", address, fields={})
+    assert [each["session"] for each in reply["tasks"]] == [session, session]
 
 
 async def test_anonymous_callers_share_nothing_through_a_guessable_id(client):

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import secrets
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,6 +24,7 @@ from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
 import mq9
+from mq9.errors import error
 from mq9.integrations import openai_agents
 from mq9.integrations import pydantic_ai as pydantic_adapter
 from mq9.integrations.langgraph import graph_worker
@@ -266,7 +269,7 @@ def openai_pair(pay: Any, after: Any, ledger: Ledger, **options: Any) -> Any:
 async def test_agent_in_a_tool_refunds_once(
     pair: Any, streams: bool, prompt: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    paid, texts, stop = [], [], stopping(1, 4)
+    paid, texts, stop = [], [], stopping()
 
     def pay(ledger: Ledger) -> None:
         paid.append(7)
@@ -274,7 +277,8 @@ async def test_agent_in_a_tool_refunds_once(
 
     def after(text: str) -> None:
         texts.append(text)
-        stop()
+        if len(texts) == 1:
+            raise mq9.RetryLater(0) from error("UNAVAILABLE", reason="an outage")
         if len(texts) == 2:
             raise ValueError("the text has the wrong form")
 
@@ -288,6 +292,86 @@ async def test_agent_in_a_tool_refunds_once(
     assert texts[0] == texts[1] != texts[2]
     assert "tool refund" in [each.name for each in outcome.steps]
     assert ("at its position" in notices(caplog)) == (prompt is not str)
+
+
+async def graph_pair(pay: Any, after: Any, ledger: Ledger) -> None:
+    @tool
+    def look() -> None:
+        """Reads."""
+        pay(ledger)
+
+    def refund(order: int) -> None:
+        """Refunds."""
+        look.invoke({})
+        after("")
+
+    await graph_worker(create_agent(Clerk(), [refund]))("7", mq9.current_task())
+
+
+@pytest.mark.parametrize("failure", [mq9.RetryLater(30), ConnectionError()])
+@pytest.mark.parametrize("pair", [pydantic_pair, openai_pair, graph_pair])
+async def test_tool_that_polls_gets_new_results(
+    pair: Any, failure: Exception, caplog: pytest.LogCaptureFixture
+) -> None:
+    keys, reads = [], []
+
+    def after(_: str) -> None:
+        reads.append(len(keys))
+        if len(keys) < 3 and len(reads) < 6:
+            raise copy.copy(failure)
+
+    async def work(_: Any) -> None:
+        await pair(lambda _: keys.append(mq9.current_task().step_key), after, Ledger())
+
+    outcome = await simulate(work, "go", attempts=4)
+    assert (outcome.state, reads, len(set(keys))) == ("completed", [1, 1, 2, 3], 1)
+    assert "failed twice" in notices(caplog)
+
+
+@pytest.mark.parametrize("asks", [False, True])
+async def test_polling_node_renews_an_unapproved_agent(asks: bool) -> None:
+    texts, stop = [], stopping(1, 2, 3)
+
+    async def node(_: Any) -> None:
+        result = await agents.Runner.run(agents.Agent("a", model=Cashier()), "Check")
+        if asks:
+            interrupt("Send?", response_schema=bool)
+        texts.append(result.final_output)
+        stop()
+
+    outcome = await simulate(graph_worker(graph_of(node)), "go", answers=lambda _: True)
+    assert outcome.state == "completed", outcome.reason
+    assert [texts.index(each) for each in texts] == ([0, 0, 0, 0] if asks else [0, 0, 2, 3])
+
+
+async def test_tool_can_catch_the_task_failed_of_its_subagent() -> None:
+    def search() -> str:
+        raise mq9.TaskFailed("the archive is closed")
+
+    async def delegate() -> str:
+        with suppress(mq9.TaskFailed):
+            await pydantic_ai.Agent(calling("search"), tools=[search]).run("Search")
+        return "fallback"
+
+    desk = pydantic_ai.Agent(calling("delegate"), tools=[delegate])
+    outcome = await simulate(pydantic_adapter.agent_worker(desk, stream=False), "go")
+    assert outcome.state == "completed", outcome.reason
+
+
+@pytest.mark.parametrize("streams", [False, True])
+async def test_result_in_a_node_has_the_agent_of_the_program(streams: bool) -> None:
+    agent, seen = agents.Agent("a", model=Cashier()), []
+
+    async def node(_: Any) -> None:
+        if streams:
+            result: Any = agents.Runner.run_streamed(agent, "Check")
+            _ = [each async for each in result.stream_events()]
+        else:
+            result = await agents.Runner.run(agent, "Check")
+        seen.extend([result.last_agent is agent, result.new_items[-1].agent is agent])
+
+    await simulate(graph_worker(graph_of(node)), "go")
+    assert seen == [True, True]
 
 
 @pytest.mark.parametrize("framework", ["pydantic", "openai"])

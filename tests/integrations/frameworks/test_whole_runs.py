@@ -23,6 +23,7 @@ from langgraph.types import interrupt
 import mq9
 from mq9.integrations import langgraph, openai_agents, recorded
 from mq9.integrations import pydantic_ai as pydantic_adapter
+from mq9.integrations.a2a.records import session_address
 from mq9.testing import simulate
 from tests.integrations.frameworks import openai_models
 from tests.integrations.frameworks.conversations import Chat, chat  # noqa: F401  # a fixture
@@ -252,3 +253,26 @@ async def test_changed_tool_that_has_finished_pauses(release: Any, change: str, 
         await task.resume()
         await task.result()
     assert paid == [7]
+
+
+# --- A history of the program's own ---------------------------------------------------------------
+
+
+@pytest.mark.parametrize("adapter", ["openai", "pydantic", "graph"])
+async def test_own_history_wins_over_the_session_of_the_gateway(adapter: str, chat: Chat) -> None:
+    async def work(text: str, task: mq9.RunningTask) -> None:
+        messages = [{"role": "user", "content": each} for each in (f"before {text}", text)]
+        if adapter == "openai":
+            await openai_agents.run_agent(openai_models.agent(chat), messages)
+        elif adapter == "pydantic":
+            history = [pydantic_ai.ModelRequest.user_text_prompt(f"before {text}")]
+            agent = pydantic_ai.Agent(pydantic_model(chat.models))
+            await pydantic_adapter.run_agent(agent, text, message_history=history)
+        else:
+            graph = create_agent(chat_model(chat.models))
+            await langgraph.graph_worker(graph)({"messages": messages}, task)
+
+    chat.session = await chat.client.mailbox_create(session_address("ann", adapter), ttl_s=600)
+    await chat.serve(lambda _: work)
+    await chat.seen("one")
+    assert await chat.seen("two") == ["before two", "two"]

@@ -25,6 +25,7 @@ import type { Tokens } from "../usage.js";
 import { resultSchema } from "./caller-results.js";
 import { Conversation } from "./conversation/conversation.js";
 import { resultMessage, type ToolOutput } from "./conversation/messages.js";
+import { onInnerCall, tryTool } from "./polls.js";
 import { RecordedError } from "./recorded-error.js";
 import { genAiSpan, type Tracer } from "./spans.js";
 
@@ -244,10 +245,14 @@ export class AgentRun {
     options?: KeyedOptions,
   ): Promise<unknown> {
     const { isInStep } = this; // a tool decides itself what the error of its subagent means
+    const { tool } = this.#steps;
     this.#recordedError.beforeStep(name, key);
     try {
-      return await this.#steps.step(name, key, work, options);
+      const result = await this.#steps.step(name, key, work, options);
+      onInnerCall(tool, true);
+      return result;
     } catch (failure) {
+      onInnerCall(tool, false);
       // A form has its own record of a cancellation.
       this.#hasFailedStep ||= !isInStep && !this.task.run.signalFor()?.aborted;
       throw failure;
@@ -400,7 +405,7 @@ export class AgentRun {
     work: () => Promise<unknown>,
     leave?: KeyedOptions["leave"],
   ): Promise<unknown> {
-    return this.#step(name, key, work, { isTool: true, leave });
+    return this.#step(name, key, () => tryTool(this.task, work), { isTool: true, leave });
   }
 
   /** Keep the result of a call in case the turn is stopped. It must equal the message of the SDK, or it is stored twice. */

@@ -4,15 +4,18 @@
  */
 
 import type { Tool } from "ai";
+import { runFunction, scopeOf } from "../context.js";
 import { AgentOutput, type ToolCall } from "../frameworks/output.js";
 import { isForWorker, Recorder } from "../frameworks/recorder.js";
 import { toStored } from "../frameworks/stored-values.js";
 import { inputJson } from "../history.js";
 import { sourcePath } from "../labels.js";
 import { lastOutput, withApprovers } from "../recorded/tool.js";
+import { StepKeys } from "../run.js";
 import { kindOf } from "../values.js";
 import type { AgentRun } from "./agent-run.js";
 import { applyChanges, type Change, changesIn, copyOf } from "./contexts.js";
+import { tryTool } from "./polls.js";
 import { failedOutcome, hasOwnSteps, type Outcome, outputIn } from "./tools.js";
 
 const SOURCE = "subagent";
@@ -93,8 +96,9 @@ async function recordedOutput(
   run: AgentRun,
   call: ToolCall,
   context: unknown,
-  work: () => Promise<unknown>,
+  execute: () => Promise<unknown>,
 ): Promise<unknown> {
+  const work = withInnerKey(run, call, execute);
   const recorder = Recorder.of(run.task);
   const { name, key, mark } = recorder.toolStep(
     call.toolName,
@@ -124,9 +128,21 @@ async function recordedOutput(
   if (outcome.isUnstored)
     notifyOfRepetition(run, call, "it makes durable calls, or JSON cannot represent its result");
   if (original) return original;
-  if (outcome.isUnstored) return recorder.steps.repeatTool(name, key, work);
+  if (outcome.isUnstored)
+    return recorder.steps.repeatTool(name, key, () => tryTool(run.task, work));
   applyChanges(context, outcome.changes ?? []);
   return outputIn(outcome);
+}
+
+/** Inside a step, give a tool an idempotency key that outlasts the new calls of a poll. */
+function withInnerKey<T>(run: AgentRun, call: ToolCall, work: () => T): () => T {
+  const { link } = run.task.run;
+  const outer = run.isInStep ? scopeOf(link)?.keys : undefined;
+  const key = outer?.next(`tool ${call.toolName}`, inputJson(toStored(call.input)));
+  return () => {
+    const scope = scopeOf(link);
+    return scope && key ? runFunction({ ...scope, keys: new StepKeys(key) }, work) : work();
+  };
 }
 
 /** Throws only an error for the worker. */

@@ -7,6 +7,7 @@ import { checkBudget } from "../frameworks/budget.js";
 import { REFUSAL, type ToolCall } from "../frameworks/output.js";
 import { checkApprovers } from "../questions.js";
 import { kindOf, printedJson } from "../values.js";
+import { header } from "../wire.js";
 import { AgentRun, type RunOptions } from "./agent-run.js";
 import { applyChanges, changesIn, copyOf, withCopy } from "./contexts.js";
 import { placeholder } from "./conversation/messages.js";
@@ -66,7 +67,11 @@ export async function runAgent(
   const task = currentTask();
   if (!task) throw invalidRequest("`runAgent` needs the function of a worker");
   watchOtherModels();
-  const run = new AgentRun(task, options, agent.settings);
+  // The gateway for A2A gives each context a session. It yields to the program's own history.
+  const isOfGateway = header(task.message.headers, "mq9-session")?.startsWith("a2a.");
+  const hasHistory = typeof prompt !== "string" && prompt.length > 1;
+  const conversation = options.conversation ?? !(isOfGateway && hasHistory);
+  const run = new AgentRun(task, { ...options, conversation }, agent.settings);
   const span = {
     operation: "invoke_agent",
     target: agent.id ?? "",
