@@ -13,8 +13,11 @@ from typing import Any, NoReturn
 import pytest
 
 import mq9
+from mq9.client.agents.workers import WATCH_AFTER_S
 from mq9.client.consumers.leases import Lease
 from mq9.errors import error
+from mq9.testing import simulate
+from tests.support.real_time import pause_for
 
 pytestmark = pytest.mark.anyio
 
@@ -153,6 +156,24 @@ async def test_question_that_json_changes_is_asked_once(
                 assert await task.answer(False)
         assert await task.result() is False
         assert (await task.status()).attempt == 2
+
+
+@pytest.mark.slow
+async def test_suspended_function_finishes_its_cleanup(caplog: pytest.LogCaptureFixture) -> None:
+    """The worker watches a long run, and so learns at the question that its lease is gone."""
+    cleanups = []
+
+    async def function(_: str, task: mq9.RunningTask) -> bool:
+        if not cleanups:
+            await pause_for(WATCH_AFTER_S + 0.1)
+        try:
+            return await task.approve("Ship it?")
+        finally:
+            await pause_for(0.1)
+            cleanups.append(task.is_suspended)
+
+    assert (await simulate(function, "order", answers={"Ship it?": True})).result is True
+    assert (cleanups, caplog.messages) == ([True, False], [])
 
 
 async def test_calls_that_cannot_work_say_so(client: mq9.Client, box: mq9.Mailbox) -> None:

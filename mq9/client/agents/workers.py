@@ -51,7 +51,7 @@ from mq9.client.replay.stored_errors import chain_of
 from mq9.client.requests.commands import CommandClient
 from mq9.client.runs.task_link import TaskLink, WorkerState
 from mq9.client.tasks.task import RetryLater, TaskFailed
-from mq9.errors import Mq9Error
+from mq9.errors import DeliveryLost, Mq9Error
 from mq9.protocol.address import public_address
 from mq9.protocol.reason import describe, short_reason
 
@@ -363,7 +363,7 @@ class Workers:
         except Mq9Error as failure:
             log.debug("cannot wait for a cancellation of task %s: %s", task.id, failure)
         if task.stopped_by is not None:
-            self._stop(task, task.stopped_by)
+            self._stop_run(task.link, task.stopped_by)
 
     def stop_function(self, msg_id: int, reason: Mq9Error) -> None:
         """Stop the function for a message whose lease is lost, but not a newer attempt."""
@@ -372,8 +372,13 @@ class Workers:
                 self._stop(task, reason)
 
     def _stop_run(self, link: TaskLink, reason: Mq9Error) -> None:
+        """Stop the function of a run, because the broker has refused one of its requests."""
         for task in [each for each in self._running if each.link is link]:
-            self._stop(task, reason)
+            # A suspended run has returned its lease itself, and may finish its `finally` blocks.
+            # If they never end, the next renewal of the lease stops it.
+            has_returned_lease = task.is_suspended and isinstance(reason, DeliveryLost)
+            if not has_returned_lease:
+                self._stop(task, reason)
 
     def _stop(self, task: RunningTask, reason: Mq9Error) -> None:
         if task not in self._running:
