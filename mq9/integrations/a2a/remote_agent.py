@@ -399,6 +399,8 @@ class RemoteAgent:
         """
         fields = {"session": session, "limit": 1}
         try:
+            # TASK.LIST scans all tasks. Most contexts have no such session, and end here.
+            await self._client.mailbox_info(session)
             reply = await self._client.command("TASK.LIST", self._mail_address, fields=fields)
         except (Forbidden, NotFound, RequestError):  # Sending reports what matters of these.
             return False
