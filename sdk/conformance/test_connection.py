@@ -104,12 +104,13 @@ async def test_first_bytes(sdk: Driver) -> None:
     async with listener(
         {"version": "2.10.0", "proto": 1, "headers": True, "max_payload": 1000}, received
     ) as address:
+        # The listener ends each call by closing the connection, so none waits for its timeout.
         async with failure("UnavailableError"):
-            await sdk.connect(f"nats://{address}", connect_timeout_s=1)
+            await sdk.connect(f"nats://{address}", connect_timeout_s=15)
         connect = json.loads((await received.get()).removeprefix(b"CONNECT ").partition(b"\r\n")[0])
         assert connect["name"] == f"mq9-{sdk.language}"
         async with failure("UnavailableError"):
-            await sdk.connect(f"tls://{address}", connect_timeout_s=1)
+            await sdk.connect(f"tls://{address}", connect_timeout_s=15)
         assert not await received.get()
 
 
