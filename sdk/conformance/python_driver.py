@@ -51,8 +51,9 @@ calls: dict[str, asyncio.Task[None]] = {}
 class Booking:
     """The class of an answer for the `type` "booking"."""
 
-    name: str
-    nights: int = 1
+    nights: int
+    name: str = ""
+    children: int = 0
 
 
 def emit(**answer: Any) -> None:

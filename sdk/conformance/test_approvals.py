@@ -177,7 +177,7 @@ async def test_earlier_broker_gets_no_approvers(release_0_10: ServerProcess, sdk
 
 @pytest.mark.parametrize("has_step", [False, True], ids=["snapshot", "journal"])
 async def test_refused_answers(client: Any, *, has_step: bool) -> None:
-    """S93: a wrong value and a mistyped key reopen the question with the reason."""
+    """S93: a wrong value and a key in place of a field reopen the question with the reason."""
     box = await new_box(client, max_deliver=1)
     worker, task = await client.work(box), await client.submit(box, "room")
     run = await worker.event("run")
@@ -195,12 +195,15 @@ async def test_refused_answers(client: Any, *, has_step: bool) -> None:
 
     assert (await result_for({"name": "Ana", "nights": "many"}))[1] is None
     assert "nights" in (await open_question(task)).refusal.lower()
-    assert (await result_for({"name": "Ana", "nihgts": 3}))[1] is None
+    assert (await result_for({"name": "Ana", "days": 3}))[1] is None
+    assert "nights" in (await open_question(task)).refusal.lower()
+    assert (await result_for({"nights": 3, "chidlren": 2}))[1] is None
     refusal = (await open_question(task)).refusal.lower()
-    assert "nights" in refusal
-    assert "nihgts" in refusal
-    run, booking = await result_for({"name": "Ana", "pet": "cat"})
-    assert booking["name"] == "Ana"
+    assert "children" in refusal
+    assert "chidlren" in refusal
+    # The type also has a text and optional numbers, which this key does not resemble.
+    run, booking = await result_for({"nights": 3, "user": "bob"})
+    assert booking["nights"] == 3
     await run.finish(None)
     await task.result()
 
@@ -221,6 +224,7 @@ async def test_sealed_answer_as_text(clocked: MemoryServer, sdk: Driver) -> None
     assert "secret" not in str(stored)
     await task.answer('{"name": "Ana", "nights": 3}')
     run = await worker.event("run")
-    assert await run.ask("Who comes?", type="booking") == {"name": "Ana", "nights": 3}
+    booking = await run.ask("Who comes?", type="booking")
+    assert (booking["name"], booking["nights"]) == ("Ana", 3)
     await run.finish(None)
     await task.result()

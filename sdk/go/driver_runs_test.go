@@ -240,8 +240,10 @@ func callTask(ctx context.Context, each request, task *RunningTask) (result any,
 	switch call := each.Call; {
 	case call == "ask" && each.Options["type"] == "booking":
 		var booking struct {
-			Name   string `json:"name"`
-			Nights *int   `json:"nights"`
+			Name     string `json:"name"`
+			Nights   int    `json:"nights"`
+			Children *int   `json:"children"`
+			HasPet   bool   `json:"has_pet,omitempty"`
 		}
 		return &booking, task.Ask(ctx, each.Args[0], &booking)
 	case call == "ask":

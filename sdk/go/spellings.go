@@ -20,7 +20,7 @@ var (
 )
 
 // unmatched returns the fields that an object lacks, and its keys that fill no field.
-func unmatched(value any, kind reflect.Type) (missing, unknown []string) {
+func unmatched(value any, kind reflect.Type) (missing []reflect.StructField, unknown []string) {
 	object, isObject := value.(map[string]any)
 	if !isObject || kind.Kind() != reflect.Struct || decodesItself(kind) {
 		return nil, nil
@@ -30,7 +30,7 @@ func unmatched(value any, kind reflect.Type) (missing, unknown []string) {
 	for _, field := range jsonFields(kind) {
 		fills := func(key string) bool { return strings.EqualFold(key, field.Name) }
 		if !slices.ContainsFunc(keys, fills) {
-			missing = append(missing, field.Name)
+			missing = append(missing, field)
 		}
 		unknown = slices.DeleteFunc(unknown, fills)
 	}
@@ -41,13 +41,30 @@ func unmatched(value any, kind reflect.Type) (missing, unknown []string) {
 func refuseTypingError(value any, kind reflect.Type) (any, error) {
 	missing, unknown := unmatched(value, kind)
 	for _, field := range missing {
+		isRequired := isRequiredScalar(field, kind)
 		for _, key := range unknown {
-			if isTypo([]rune(folded(key)), []rune(folded(field))) {
-				return nil, fmt.Errorf("it lacks %s, and has the unknown %s", field, key)
+			if isRequired || isTypo([]rune(folded(key)), []rune(folded(field.Name))) {
+				return nil, fmt.Errorf("it lacks %s, and has the unknown %s", field.Name, key)
 			}
 		}
 	}
 	return value, nil
+}
+
+// isRequiredScalar reports whether a field is a number or a boolean that its struct does not declare
+// as optional. The function could not tell its zero from an answer.
+func isRequiredScalar(field reflect.StructField, owner reflect.Type) bool {
+	options := strings.Split(field.Tag.Get("json"), ",")[1:]
+	if slices.Contains(options, "omitempty") || slices.Contains(options, "omitzero") {
+		return false
+	}
+	for depth := 1; depth < len(field.Index); depth++ {
+		if owner.FieldByIndex(field.Index[:depth]).Type.Kind() == reflect.Pointer {
+			return false
+		}
+	}
+	zero := reflect.Zero(field.Type)
+	return zero.CanInt() || zero.CanUint() || zero.CanFloat() || zero.Kind() == reflect.Bool
 }
 
 // isTypo reports whether two names become equal if each loses at most one letter. Any other key is
@@ -83,8 +100,8 @@ func warnOfOtherSpellings(data []byte, kind reflect.Type) {
 		missing, unknown := unmatched(value, kind)
 		for _, field := range missing {
 			for _, key := range unknown {
-				if folded(key) == folded(field) {
-					warnOfSpelling(kind, field, key)
+				if folded(key) == folded(field.Name) {
+					warnOfSpelling(kind, field.Name, key)
 				}
 			}
 		}

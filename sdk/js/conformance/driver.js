@@ -25,7 +25,11 @@ import { defaults } from "./defaults.js";
 import { formPrograms } from "./form-programs.js";
 import { replayScenario } from "./scenarios.js";
 
-const Booking = z.object({ name: z.string(), nights: z.int().default(1) });
+const Booking = z.object({
+  name: z.string().optional(),
+  nights: z.int(),
+  children: z.int().default(0),
+});
 const logger = process.env.MQ9_DRIVER_LOG ? console : { warn() {}, error() {} };
 const objects = new Map(); // the results of earlier calls, by their ids
 const loops = new Map(); // the loops over these objects

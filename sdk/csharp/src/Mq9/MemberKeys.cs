@@ -127,7 +127,7 @@ internal sealed class MemberKeys(
     )
     {
         Dictionary<string, string> renamed = [];
-        List<string> missing = [];
+        List<JsonPropertyInfo> missing = [];
         var given = keys.ToHashSet(_comparer);
         foreach (var member in contract.Properties.Where(each => !given.Contains(each.Name)))
         {
@@ -142,16 +142,28 @@ internal sealed class MemberKeys(
                 unknown.Remove(key);
                 continue;
             }
-            missing.Add(member.Name);
+            missing.Add(member);
         }
-        foreach (var name in refusesTypos ? missing : [])
+        foreach (var member in refusesTypos ? missing : [])
         {
-            if (unknown.Find(each => IsTypo(Folded(each), Folded(name))) is { } key)
+            var (name, isRequired) = (member.Name, IsRequiredScalar(member));
+            if (unknown.Find(each => isRequired || IsTypo(Folded(each), Folded(name))) is { } key)
             {
                 throw Typo($"The field {name} is missing, and the key {key} is unknown", path);
             }
         }
         return renamed;
+    }
+
+    /// <summary>
+    /// Whether a member is a number or a boolean that its type does not declare as optional. The
+    /// function could not tell its zero from an answer.
+    /// </summary>
+    private static bool IsRequiredScalar(JsonPropertyInfo member)
+    {
+        var type = member.PropertyType;
+        var isScalar = (type.IsPrimitive && type != typeof(char)) || type == typeof(decimal);
+        return isScalar && member.AssociatedParameter is not { HasDefaultValue: true };
     }
 
     /// <summary>

@@ -203,7 +203,7 @@ internal sealed class ScriptedRuns(string worker, bool readsSnapshot)
             _ => new ScriptedError(text),
         };
 
-    private sealed record Booking(string Name, int Nights = 1);
+    private sealed record Booking(string Name, int Nights, int? Children, bool HasPet = false);
 
     /// <summary>A declared type that can write any value, but reads only an integer.</summary>
     [JsonConverter(typeof(IntegerConverter))]

@@ -352,8 +352,9 @@ fn with_step_options<T>(
 
 #[derive(Deserialize, Serialize)]
 struct Booking {
-    name: String,
-    nights: Option<i64>,
+    name: Option<String>,
+    nights: i64,
+    children: Option<i64>,
 }
 
 async fn ask(request: &Request, task: &RunningTask, question: &Value) -> Result<Value, Error> {

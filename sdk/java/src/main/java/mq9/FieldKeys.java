@@ -24,6 +24,11 @@ final class FieldKeys {
     /** The keys that Gson accepts for a field, by the name that it writes. */
     private final Map<String, List<String>> keys = new LinkedHashMap<>();
 
+    /**
+     * The numbers and booleans without a null. A function cannot tell their zero from an answer.
+     */
+    private final Set<String> required = new HashSet<>();
+
     private final List<String> optionals = new ArrayList<>();
     private final Set<String> declared = new HashSet<>();
 
@@ -40,6 +45,9 @@ final class FieldKeys {
                 keys.put(name, own);
             }
             declared.addAll(own);
+            if (field.getType().isPrimitive() && field.getType() != char.class) {
+                required.add(name);
+            }
             if (type.isRecord() && field.getType() == Optional.class) {
                 optionals.add(name);
             }
@@ -78,19 +86,22 @@ final class FieldKeys {
         optionals.forEach(name -> object.putIfAbsent(name, JsonNull.INSTANCE));
     }
 
-    /**
-     * Refuses a key that equals the name if each loses at most one letter. Any other key is further
-     * data, such as the id of a form.
-     */
-    private static void checkSpelling(String name, List<String> unknown) {
-        String field = folded(name);
+    private void checkSpelling(String name, List<String> unknown) {
         for (String key : unknown) {
-            if (folded(key).length() <= field.length() + 1
-                    && !Collections.disjoint(variantsOf(folded(key)), variantsOf(field))) {
+            if (required.contains(name) || isTypo(folded(key), folded(name))) {
                 String text = "the field %s is missing, and the key %s is unknown, at path $";
                 throw new JsonParseException(text.formatted(name, key));
             }
         }
+    }
+
+    /**
+     * Whether two names become equal if each loses at most one letter. Any other key is further
+     * data, such as the id of a form.
+     */
+    private static boolean isTypo(String key, String name) {
+        return key.length() <= name.length() + 1
+                && !Collections.disjoint(variantsOf(key), variantsOf(name));
     }
 
     private static Set<String> variantsOf(String name) {

@@ -33,7 +33,7 @@ final class Runs implements WorkFunction {
         }
     }
 
-    private record Booking(String name, int nights) {}
+    private record Booking(String name, int nights, Integer children) {}
 
     /** A replay check whose runs the suite controls. */
     static final class Check {
