@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,14 @@ __all__ = ["clocked"]  # a fixture
 
 TIMEOUT_S = 0.5  # of a worker's client; an outage lasts for more than two of them
 PATIENT_S = 600  # A call with this deadline would outlast the driver's.
+HASTY_S = 2  # An outage outlasts this deadline, but not in the first call.
+# Programs catch only a timeout around these calls, because release 0.10 gives no other error.
+ONLY_TIMEOUT = {
+    "python": ("results",),
+    "go": ("receive",),
+    "rust": ("results",),
+    "csharp": ("receive", "results"),
+}
 UNREPLICATED = {"replication_factor": 1, "min_in_sync": 1}  # No other broker can take over.
 
 
@@ -167,22 +176,50 @@ async def test_limits_with_a_silent_broker(sdk: Driver, nats_server: NatsServer)
         assert await limited_calls(client, "box~token", "box/t1", "box/g1") == ["TIMEOUT"] * 6
 
 
+async def check_polling(sdk: Driver, patient: Any, hasty: Any) -> None:
+    """Check the calls of a client whose deadline outlasts the outage, and of one whose does not."""
+    task, group = await hasty.task("box/t1"), await hasty.task_group("box/g1")
+    calls = {
+        "result": partial(task.result, timeout_s=0.1),
+        "receive": partial(hasty.receive, "box~token", timeout_s=0.1),
+        "results": partial(group.results, timeout_s=0.1),
+    }
+    never_unavailable = ONLY_TIMEOUT.get(sdk.language, ())
+
+    async def code_of(name: str) -> str:
+        with pytest.raises(DriverError) as caught:
+            await calls[name]()
+        return caught.value.code
+
+    async def poll(name: str) -> None:
+        while (code := await code_of(name)) == "TIMEOUT":
+            pass
+        assert code == "UNAVAILABLE", name
+
+    async with asyncio.timeout(2 * DEADLINE_S):
+        polls = [poll(name) for name in calls if name not in never_unavailable]
+        codes, *_ = await asyncio.gather(
+            limited_calls(patient, "box~token", "box/t1", "box/g1"), *polls
+        )
+    assert codes == ["TIMEOUT"] * 6
+    assert set(await asyncio.gather(*map(code_of, never_unavailable))) <= {"TIMEOUT"}
+
+
 async def test_limits_with_an_unreachable_broker(outage: Outage, sdk: Driver) -> None:
-    """T12: the error says that the client is not connected."""
-    client = await sdk.connect(outage.url, timeout_s=PATIENT_S)
+    """T12: the error is TIMEOUT until the outage outlasts the client's deadline, then UNAVAILABLE."""
+    clients = [await sdk.connect(outage.url, timeout_s=each) for each in (PATIENT_S, HASTY_S)]
     outage.refuse()
     outage.cut()
-    codes = await limited_calls(client, "box~token", "box/t1", "box/g1")
-    if sdk.language == "go":  # The end of a context can come before the error of the connection.
-        assert set(codes) <= {"UNAVAILABLE", "TIMEOUT"}
-    elif sdk.language == "python":  # The outage is shorter than the deadline of the client.
-        assert codes == ["TIMEOUT"] * 6
-    elif sdk.language == "js":  # Its `results` has always reported the outage.
-        assert codes == ["TIMEOUT", "TIMEOUT", "UNAVAILABLE"] * 2
-    elif sdk.language == "csharp":  # Its programs catch only a timeout around `ReceiveAsync`.
-        assert codes == ["UNAVAILABLE", "TIMEOUT", "TIMEOUT"] * 2
-    else:
-        assert codes == ["UNAVAILABLE", "UNAVAILABLE", "TIMEOUT"] * 2
+    await check_polling(sdk, *clients)
+
+
+async def test_limits_with_a_refusing_broker(sdk: Driver, nats_server: NatsServer) -> None:
+    """T12: the same holds for an outage that the state of the connection does not show."""
+    async with scripted_broker(nats_server) as broker:
+        broker.answer = lambda _: {"error": "no leader", "code": "UNAVAILABLE"}
+        url = nats_server.url
+        clients = [await sdk.connect(url, timeout_s=each) for each in (PATIENT_S, HASTY_S)]
+        await check_polling(sdk, *clients)
 
 
 async def test_limit_of_zero_asks_once(outage: Outage, sdk: Driver, direct: mq9.Client) -> None:

@@ -30,6 +30,7 @@ type commands struct {
 	timeout    time.Duration
 	ids        *idSource
 	ackIDs     ackIDs
+	outage     outage
 	isClosing  atomic.Bool
 	logger     *slog.Logger
 	own        *ownAgents

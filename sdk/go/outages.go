@@ -8,6 +8,8 @@ package mq9
 import (
 	"context"
 	"errors"
+	"sync"
+	"time"
 )
 
 type (
@@ -74,6 +76,44 @@ func withoutDeadline(ctx context.Context) (context.Context, context.CancelFunc) 
 
 func isPastDeadline(ctx context.Context) bool {
 	return errors.Is(ctx.Err(), context.DeadlineExceeded)
+}
+
+// outage knows for how long the waiting calls of a client have been failing at their limits. The
+// state of the connection does not show that a broker refuses requests, or loses each new link.
+type outage struct {
+	mu          sync.Mutex
+	first, last time.Time
+}
+
+// onFailure takes the failure of a call with this start, and returns the age of the outage. That has
+// ended if no call has failed in the gap before the start.
+func (o *outage) onFailure(start time.Time, gap time.Duration) time.Duration {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	now := time.Now()
+	if start.Sub(o.last) >= gap {
+		o.first = now
+	}
+	o.last = now
+	return now.Sub(o.first)
+}
+
+// errorAtLimit returns the error of a waiting call with this start. Programs poll until they get no
+// ErrTimeout, and must outlast an outage that is shorter than the timeout of their client.
+func (c *commands) errorAtLimit(ctx context.Context, err error, start time.Time) error {
+	isOutage := errors.Is(err, ErrUnavailable) && !errors.Is(err, errClosed)
+	if !isOutage || !isPastDeadline(ctx) || c.standIn != nil {
+		return err
+	}
+	age := c.outage.onFailure(start, c.timeout)
+	if health := c.connection.health.get(); !health.IsConnected {
+		age = max(age, time.Since(health.Since))
+	}
+	failure := withCode(err, "UNAVAILABLE")
+	if age >= c.timeout || failure == nil {
+		return err
+	}
+	return &Error{Kind: ErrTimeout, Code: "TIMEOUT", Text: failure.Text, Cause: ctx.Err()}
 }
 
 // isCutOff reports whether a request of the run can never get a reply.

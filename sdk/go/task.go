@@ -388,6 +388,7 @@ func (t *Task) outcome(reply *wireTask) (*TaskStatus, error) {
 }
 
 func (t *Task) followToResult(ctx context.Context) (*TaskStatus, error) {
+	start := time.Now()
 	for isQuestionLogged := false; ; {
 		wait, isLast := taskWait, false
 		if deadline, ok := ctx.Deadline(); ok {
@@ -408,6 +409,9 @@ func (t *Task) followToResult(ctx context.Context) (*TaskStatus, error) {
 		})
 		if errors.Is(err, ErrTimeout) {
 			return nil, t.timeout(ctx)
+		}
+		if t.child == nil { // Only the broker can say that a child is late.
+			err = t.client.errorAtLimit(ctx, err, start)
 		}
 		if err != nil {
 			return nil, err

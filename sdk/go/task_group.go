@@ -172,9 +172,10 @@ func (g *TaskGroup) Results(ctx context.Context, into any) error {
 	}
 	var results reflect.Value
 	var isCompleted map[int]bool
+	start := time.Now()
 	for page, err := range g.pages(ctx) {
 		if err != nil {
-			return err
+			return g.client.errorAtLimit(ctx, err, start)
 		}
 		if isCompleted == nil {
 			count := max(0, min(page.Count, groupTasksMax))

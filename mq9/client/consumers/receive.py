@@ -173,7 +173,9 @@ class Inbox:
                     raise
                 if isinstance(failure, UnavailableError) and not limit.left_s:
                     connection = self._client.channel.connection
-                    raise connection.error_at_limit(failure, self._client.timeout_s) from None
+                    raise connection.error_at_limit(
+                        failure, limit, self._client.timeout_s
+                    ) from None
                 self._log_retry(failure)
                 await asyncio.sleep(min(next(pauses_s), limit.left_s))
             if not waiter.done() and not limit.left_s:

@@ -219,7 +219,7 @@ class TaskReader:
             except UnavailableError as failure:
                 if not limit.left_s:
                     connection = self.client.channel.connection
-                    raise connection.error_at_limit(failure, self.client.timeout_s) from None
+                    raise connection.error_at_limit(failure, limit, self.client.timeout_s) from None
                 _check_retry(failure, math.inf, f"task {self.id}")
                 continue
             if "moved_to" in reply:

@@ -46,7 +46,14 @@ from mq9.client.transport.link import Link
 from mq9.client.transport.monitoring.congestion import Congestion
 from mq9.client.transport.monitoring.health import HealthMonitor
 from mq9.client.transport.pubsub import Msg, PubSub
-from mq9.client.transport.retry import Attempts, Closed, LinkRejected, ResponseLost
+from mq9.client.transport.retry import (
+    Attempts,
+    CallLimit,
+    Closed,
+    LinkRejected,
+    Outage,
+    ResponseLost,
+)
 from mq9.client.transport.servers import Server, other_server, redacted, server_list
 from mq9.common.config.limits import HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX
 from mq9.errors import Mq9Error, RequestTimeout, UnavailableError, error
@@ -120,6 +127,7 @@ class Connection:
         )
         self.congestion = Congestion(options.get("silence_s", SILENCE_S))
         self._is_first = first is None
+        self._outage = Outage()
         self._has_given_up = False  # after `reconnect_attempts`
         self.generation = 0
         self.on_reconnect: Callable[[], None] | None = None
@@ -430,19 +438,21 @@ class Connection:
         cause = self.monitor.health.last_error
         return f"not connected to {self.dialer.where}" + (f" ({cause})" if cause else "")
 
-    def error_at_limit(self, failure: UnavailableError, patience_s: float) -> UnavailableError:
+    def error_at_limit(
+        self, failure: UnavailableError, limit: CallLimit, patience_s: float
+    ) -> UnavailableError:
         """Return the error of a waiting call whose own limit has passed with this failure.
 
         Programs poll until they get no TIMEOUT. They must outlast an outage that is shorter than
         `patience_s`, the deadline of their client, as each other call does.
         """
+        age_s = self._outage.on_failure(limit.start_s, patience_s)
         health = self.monitor.health
-        age_s = (datetime.now(UTC) - health.since).total_seconds()
-        # A connection that is still being opened has not changed the state.
-        is_short = health.is_connected or (health.state == "reconnecting" and age_s < patience_s)
-        if isinstance(failure, Closed) or self.is_online or not is_short:
+        if not health.is_connected:
+            age_s = max(age_s, (datetime.now(UTC) - health.since).total_seconds())
+        if isinstance(failure, Closed | RequestTimeout) or age_s >= patience_s:
             return failure
-        return RequestTimeout("TIMEOUT", self.why_not_connected(), status=409)
+        return RequestTimeout("TIMEOUT", failure.text, status=409)
 
     async def _wait_in_line(self) -> None:
         """Wait for a link, and continue in the order of the calls.

@@ -86,7 +86,8 @@ class CallLimit:
 
     def __init__(self, timeout_s: float | None) -> None:
         self.timeout_s = timeout_s
-        self._end_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
+        self.start_s = time.monotonic()
+        self._end_s = math.inf if timeout_s is None else self.start_s + timeout_s
 
     @property
     def left_s(self) -> float:
@@ -98,6 +99,26 @@ class CallLimit:
 
 
 NO_LIMIT: Final = CallLimit(None)
+
+
+class Outage:
+    """For how long the waiting calls of a client have been failing at their limits.
+
+    The client's health does not show that a broker refuses requests, or loses each new link.
+    """
+
+    _first_s = _last_s = -math.inf
+
+    def on_failure(self, start_s: float, gap_s: float) -> float:
+        """Take the failure of a call with this start, and return the age of the outage.
+
+        An outage has ended if no call has failed in the `gap_s` before the start.
+        """
+        now_s = time.monotonic()
+        if start_s - self._last_s >= gap_s:
+            self._first_s = now_s
+        self._last_s = now_s
+        return now_s - self._first_s + GRACE_S
 
 
 class Attempts:

@@ -243,11 +243,15 @@ export class CommandClient {
    * they get no TIMEOUT, and must outlast an outage that is shorter than the client's deadline.
    * @internal
    */
-  errorAtLimit(failure: unknown): unknown {
-    const { state, sinceMs } = this.health;
-    const isShort = state === "reconnecting" && Date.now() - sinceMs < this.timeoutMs;
-    const isOutage = failure instanceof UnavailableError && !(failure instanceof Closed);
-    return isOutage && isShort ? new RequestTimeout("TIMEOUT", failure.text) : failure;
+  errorAtLimit(failure: unknown, startMs: number): unknown {
+    if (!(failure instanceof UnavailableError) || failure instanceof Closed) return failure;
+    const { isConnected, sinceMs } = this.health;
+    const ageMs = Math.max(
+      this.connection.outage.onFailure(startMs, this.timeoutMs),
+      isConnected ? 0 : Date.now() - sinceMs,
+    );
+    if (failure instanceof RequestTimeout || ageMs >= this.timeoutMs) return failure;
+    return new RequestTimeout("TIMEOUT", failure.text);
   }
 
   /** See `Connection.waitFor`. @internal */

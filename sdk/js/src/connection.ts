@@ -21,7 +21,7 @@ import { type ConnectionListener, type Health, HealthTracker } from "./health.js
 import type { Link } from "./link.js";
 import { LinkSilent, LinkWatcher } from "./link-watcher.js";
 import { STAGGER_MS } from "./race.js";
-import { Attempts, Closed, Event, LinkRejected, ResponseLost } from "./retry.js";
+import { Attempts, Closed, Event, LinkRejected, Outage, ResponseLost } from "./retry.js";
 import { newToken, randomHex } from "./wire.js";
 
 const TENANT = /^[a-z0-9]{1,32}$/;
@@ -132,6 +132,7 @@ export interface OpenRequest {
 
 /** @internal */
 export class Connection {
+  readonly outage = new Outage();
   /** The number of connections so far. */
   generation = 0;
   /** How long the connection's links have been congested so far. */

@@ -103,7 +103,8 @@ class Inbox {
    * which arrives too late returns to the group.
    */
   async #fetchFor(waiter: Waiter, timeoutMs: number): Promise<void> {
-    const endMs = performance.now() + timeoutMs;
+    const startMs = performance.now();
+    const endMs = startMs + timeoutMs;
     const withinLimit = (requests: Promise<unknown>) =>
       this.client.waitFor(requests, timeLeftMs(endMs) + GRACE_MS);
     for (let backoff = new Backoff(); !waiter.isSet; ) {
@@ -122,7 +123,7 @@ class Inbox {
         const isTemporary = failure instanceof UnavailableError || failure instanceof CapacityError; // too many workers wait
         const isLate = performance.now() >= endMs && failure instanceof UnavailableError;
         if (!isTemporary || isLate || failure instanceof Closed)
-          throw this.client.errorAtLimit(failure);
+          throw this.client.errorAtLimit(failure, startMs);
         this.client.logger.warn(`cannot receive from ${this.mailAddress}: ${failure}; retrying`);
         await waiter.wait(Math.min(backoff.next(), timeLeftMs(endMs)));
       }

@@ -103,6 +103,26 @@ export function timeLeftMs(endMs: number): number {
   return Math.max(0, Math.ceil(endMs - performance.now()));
 }
 
+/**
+ * For how long the waiting calls of a client have been failing at their limits. The state of the
+ * connection does not show that a broker refuses requests, or loses each new link.
+ */
+export class Outage {
+  #firstMs = Number.NEGATIVE_INFINITY;
+  #lastMs = Number.NEGATIVE_INFINITY;
+
+  /**
+   * Takes the failure of a call with this start, and returns the age of the outage. That has ended
+   * if no call has failed in the `gapMs` before the start.
+   */
+  onFailure(startMs: number, gapMs: number): number {
+    const nowMs = performance.now();
+    if (startMs - this.#lastMs >= gapMs) this.#firstMs = nowMs;
+    this.#lastMs = nowMs;
+    return nowMs - this.#firstMs + GRACE_MS;
+  }
+}
+
 /** Knows for how long the links of a client have been congested so far. */
 interface Congestion {
   readonly congestedMs: number;

@@ -167,11 +167,14 @@ export class TaskGroup {
     endMs: number,
     signal?: AbortSignal,
   ): AsyncGenerator<{ tasks: GroupTask[]; count: number; isLast: boolean }> {
+    const startMs = performance.now();
     for (let after = 0, isLast = false, isQuestionLogged = false; !isLast; ) {
       const reply = await followRequest(this.#client, `task group ${this.id}`, endMs, () => {
         const { waitMs, timeoutMs } = waitUntil(this.#client, endMs);
         const fields = { after, limit: BATCH_REQUESTS_MAX, max_wait_ms: waitMs };
         return this.#command("TASKGROUP.GET", fields, { timeoutMs, signal });
+      }).catch((failure) => {
+        throw this.#client.errorAtLimit(failure, startMs);
       });
       if (reply.questions?.length && !reply.tasks.length && !isQuestionLogged) {
         const advice = "use `questions`, or `mq9 task group questions`";

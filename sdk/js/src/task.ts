@@ -545,7 +545,8 @@ export class Task {
     timeoutMs = Number.POSITIVE_INFINITY,
     signal,
   }: CallOptions): Promise<Completed> {
-    const endMs = performance.now() + timeoutMs;
+    const startMs = performance.now();
+    const endMs = startMs + timeoutMs;
     const get = () => {
       const { waitMs, timeoutMs } = waitUntil(this.client, endMs);
       const fields = { after: GENERATION_MAX, limit: 0, max_wait_ms: waitMs };
@@ -553,7 +554,7 @@ export class Task {
     };
     for (let isQuestionLogged = false; ; ) {
       const reply = await this.#follow(endMs, get).catch((failure) => {
-        throw this.client.errorAtLimit(failure);
+        throw this.client.errorAtLimit(failure, startMs);
       });
       const { status, hasFiles } = await this.#status(reply);
       const completed = completedIn({ status, hasFiles });

@@ -20,7 +20,7 @@ use crate::message::{Message, Payload, public_address};
 use crate::names::Names;
 use crate::options::{Connect, Receive, Reply, SendMessage, StartAgent};
 use crate::own_agents::OwnAgents;
-use crate::patience::Patience;
+use crate::patience::{Outage, Patience};
 use crate::receive::Inboxes;
 use crate::retry::{Event, all};
 use crate::sealing::{MessageSeal, Sealer};
@@ -55,6 +55,7 @@ pub(crate) struct Core {
     consumers: Mutex<Vec<Weak<Consumer>>>,
     pub heartbeats: Heartbeats,
     pub inboxes: Inboxes,
+    pub outage: Outage,
     pub own_agents: Arc<OwnAgents>,
     pub sealer: Sealer,
     pub names: Names,
@@ -109,6 +110,7 @@ impl Core {
             heartbeats: Heartbeats::new(own_agents.clone()),
             own_agents,
             inboxes: Inboxes::default(),
+            outage: Outage::default(),
             sealer,
             names: Names::default(),
             linger,

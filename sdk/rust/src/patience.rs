@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::client::Client;
 use crate::errors::Error;
+use crate::health::ConnectionState;
 use crate::task_link::{Link, Stopped};
 
 /// After the limit of a call, a request has this time for its reply. So a limit of zero asks once,
@@ -64,6 +65,26 @@ impl Patience {
     }
 }
 
+/// The first and the last time that a waiting call has failed at its limit, in the latest outage.
+///
+/// The state of the connection does not show that a broker refuses requests, or loses each new link.
+#[derive(Default)]
+pub(crate) struct Outage(Mutex<Option<(Instant, Instant)>>);
+
+impl Outage {
+    /// Takes the failure of a call with this start, and returns the age of the outage. That has
+    /// ended if no call has failed in the `gap` before the start.
+    fn on_failure(&self, start: Instant, gap: Duration) -> Duration {
+        let (mut failures, now) = (self.0.lock().unwrap(), Instant::now());
+        let first = match *failures {
+            Some((first, last)) if start.saturating_duration_since(last) < gap => first,
+            _ => now,
+        };
+        *failures = Some((first, now));
+        now - first + GRACE
+    }
+}
+
 /// The end of a call that begins now, or `None` without a limit.
 pub(crate) fn end_after(limit: Option<Duration>) -> Option<Instant> {
     Instant::now().checked_add(limit?)
@@ -89,6 +110,29 @@ impl Client {
             (Patience::Usual, Some(end)) => self.with_patience(Patience::Until(end)),
             _ => self.clone(),
         }
+    }
+
+    /// The error of a waiting call with this start, which ends with this failure. Programs poll until
+    /// they get no `Timeout`, and must outlast an outage that is shorter than the client's deadline.
+    pub(crate) fn error_at_limit(&self, failure: Error, start: Instant) -> Error {
+        if !failure.is_unavailable() || matches!(self.patience, Patience::OfRun(_)) {
+            return failure;
+        }
+        let (age, health) = (
+            self.core.outage.on_failure(start, self.timeout),
+            self.health(),
+        );
+        let is_link_gone = match health.state {
+            ConnectionState::Connected => false,
+            ConnectionState::Reconnecting => {
+                health.since.elapsed().unwrap_or_default() >= self.timeout
+            }
+            ConnectionState::Closed => true,
+        };
+        if is_link_gone || age >= self.timeout || matches!(failure, Error::Timeout(_)) {
+            return failure;
+        }
+        Error::new("TIMEOUT", failure.text())
     }
 
     /// The inverse of `until`, for a file that outlives the call.

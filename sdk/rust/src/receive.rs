@@ -251,7 +251,7 @@ impl Reading {
         if let Some(ended) = self.fetching.take_if(|fetching| fetching.is_finished()) {
             self.has_failed = !matches!(ended.await, Ok(Ok(())));
         }
-        let mut pauses = Backoff::new();
+        let (start, mut pauses) = (Instant::now(), Backoff::new());
         loop {
             match self.try_receive(client, inbox, end).await {
                 Ok(Some((message, lease))) => {
@@ -275,7 +275,7 @@ impl Reading {
                     let _ = timeout(time_until(end), pauses.pause()).await;
                     continue;
                 }
-                Err(failure) => return Err(failure),
+                Err(failure) => return Err(client.error_at_limit(failure, start)),
             }
             if end.is_some_and(|end| Instant::now() >= end) {
                 let address = public_address(&inbox.mail_address);

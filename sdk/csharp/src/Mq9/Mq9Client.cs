@@ -32,6 +32,7 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
     private readonly HashSet<Consumer> _consumers = [];
     private readonly OrderedDictionary<(string Address, string Group), Inbox> _inboxes = []; // the latest use last
     private readonly Signal _isClosing = new();
+    private readonly OutageAge _outage = new();
 
     // Each copy has its own.
     private TimeSpan _timeout;
@@ -368,6 +369,25 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
         var copy = WithTimeout(_timeout);
         copy._limit = end;
         return copy;
+    }
+
+    /// <summary>Takes the failure with which a waiting call ends. Returns whether it counts as a timeout.</summary>
+    /// <remarks>
+    /// Programs poll until they get no timeout, and must outlast an outage that is shorter than the
+    /// deadline of their client.
+    /// </remarks>
+    internal bool ReportsAsTimeout(UnavailableException failure, TimeSpan start)
+    {
+        if (!failure.Retryable || _owner is not null)
+        {
+            return false;
+        }
+        var (age, health) = (_outage.OnFailure(start, _timeout), Health);
+        if (health.State != Mq9ConnectionState.Connected)
+        {
+            age = Clock.Max(age, DateTimeOffset.UtcNow - health.Since);
+        }
+        return age < _timeout || failure is RequestTimeoutException;
     }
 
     /// <summary>The consumer must stop with the client.</summary>

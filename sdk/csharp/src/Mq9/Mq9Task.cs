@@ -690,7 +690,7 @@ public sealed partial class Mq9Task : IMq9Task
         CancellationToken cancellation
     )
     {
-        var end = Clock.EndOf(timeout);
+        var (start, end) = (Clock.Now, Clock.EndOf(timeout));
         var (pauses, isQuestionLogged) = (new Backoff(), false);
         do
         {
@@ -721,6 +721,14 @@ public sealed partial class Mq9Task : IMq9Task
                 );
                 await Task.Delay(Clock.Min(pauses.Next(), Clock.Until(end)), cancellation)
                     .ConfigureAwait(false);
+            }
+            catch (UnavailableException failure)
+            {
+                if (_client.ReportsAsTimeout(failure, start))
+                {
+                    throw new RequestTimeoutException("TIMEOUT", failure.Text);
+                }
+                throw;
             }
         } while (Clock.Now < end);
         var late = Errors.Timeout("the task has not ended", timeout!.Value);

@@ -65,6 +65,7 @@ public class Commands {
     final Sealer sealer;
     final Names names;
     private final AckIds ackIds;
+    private final Outage outage;
     private final TaskLink owner; // the run whose requests these are, or null
     private final Long limitNs; // when the call of the program ends, or null
 
@@ -83,6 +84,7 @@ public class Commands {
         this.sealer = sealer;
         this.names = new Names(this, null);
         this.ackIds = new AckIds();
+        this.outage = new Outage();
         this.owner = null;
         this.limitNs = null;
     }
@@ -96,6 +98,7 @@ public class Commands {
         this.sealer = other.sealer;
         this.names = new Names(this, other.names);
         this.ackIds = other.ackIds;
+        this.outage = other.outage;
         this.owner = owner;
         this.limitNs = limitNs;
     }
@@ -116,6 +119,28 @@ public class Commands {
      */
     final Commands until(long endNs) {
         return owner == null ? new Commands(this, timeout, null, endNs) : this;
+    }
+
+    /**
+     * The error of a waiting call with this start, which ends with this failure. Programs poll
+     * until they get no RequestTimeout, and must outlast an outage that is shorter than the
+     * deadline of their client.
+     */
+    final Mq9Exception errorAtLimit(Mq9Exception failure, long startNs) {
+        boolean isOutage =
+                failure instanceof Mq9Exception.UnavailableError && failure.isRetryable();
+        if (!isOutage || owner != null) {
+            return failure;
+        }
+        Duration age = outage.onFailure(startNs, timeout);
+        ConnectionHealth health = connection.tracker.health();
+        boolean isLinkGone =
+                !health.isConnected()
+                        && Duration.between(health.since(), Instant.now()).compareTo(timeout) >= 0;
+        boolean isLong = isLinkGone || age.compareTo(timeout) >= 0;
+        return isLong || failure instanceof Mq9Exception.RequestTimeout
+                ? failure
+                : new Mq9Exception.RequestTimeout("TIMEOUT", failure.text());
     }
 
     private Attempts attempts(Duration wait) {

@@ -76,6 +76,7 @@ final class Inbox extends Message.Source {
 
     /** Fetches until there is a message for this call. */
     private Message await(CompletableFuture<Message> own, long endNs) {
+        long startNs = System.nanoTime();
         Backoff pauses = new Backoff();
         while (true) {
             try {
@@ -104,9 +105,9 @@ final class Inbox extends Message.Source {
             } catch (InterruptedException interrupt) {
                 throw Event.interrupted();
             } catch (ExecutionException failure) {
-                waitAfter(failure.getCause(), pauses, endNs);
+                waitAfter(failure.getCause(), pauses, startNs, endNs);
             } catch (Mq9Exception failure) {
-                waitAfter(failure, pauses, endNs);
+                waitAfter(failure, pauses, startNs, endNs);
             }
             if (endNs - System.nanoTime() <= 0) {
                 String text =
@@ -133,13 +134,13 @@ final class Inbox extends Message.Source {
      * Throws an error that a retry cannot fix. Too many waiting workers are a temporary problem
      * too.
      */
-    private static void waitAfter(Throwable failure, Backoff pauses, long endNs) {
+    private void waitAfter(Throwable failure, Backoff pauses, long startNs, long endNs) {
         if (!(failure instanceof Mq9Exception error)) {
             throw new IllegalStateException(failure);
         }
         boolean isForProgram = !error.isRetryable() || error instanceof Mq9Exception.RateLimited;
         if (isForProgram || endNs - System.nanoTime() <= 0) {
-            throw error;
+            throw client.errorAtLimit(error, startNs);
         }
         Connection.log("cannot receive; retrying", error);
         Event.sleep(Duration.ofNanos(Math.min(pauses.next().toNanos(), endNs - System.nanoTime())));

@@ -644,7 +644,8 @@ public sealed class Task permits Subtask {
 
     /** Throws TaskFailed if the task has no result. */
     TaskStatus awaitCompleted(Duration timeout) {
-        long end = System.nanoTime() + timeout.toNanos();
+        long start = System.nanoTime();
+        long end = start + timeout.toNanos();
         boolean isQuestionLogged = false;
         while (true) {
             Duration remaining = Duration.ofNanos(Math.max(0, end - System.nanoTime()));
@@ -655,7 +656,12 @@ public sealed class Task permits Subtask {
                             : WAIT; // the reply must arrive in time
             Map<String, Object> body =
                     Map.of("after", GENERATION_MAX, "limit", 0, "max_wait_ms", wait.toMillis());
-            TaskStatus status = status(follow(() -> get(client.until(end), wait, body), end));
+            TaskStatus status;
+            try {
+                status = status(follow(() -> get(client.until(end), wait, body), end));
+            } catch (Mq9Exception.UnavailableError outage) {
+                throw client.errorAtLimit(outage, start);
+            }
             if (status.state().equals("completed")) {
                 return status;
             }

@@ -108,22 +108,8 @@ public final class TaskGroup {
     }
 
     private <T> List<T> results(Type type, Duration timeout) {
-        Ends ends = new Ends(timeout);
-        try {
-            return results(type, ends);
-        } catch (Mq9Exception.UnavailableError outage) {
-            if (!outage.isRetryable()
-                    || outage instanceof Mq9Exception.RequestTimeout
-                    || !ends.remaining().isZero()) {
-                throw outage;
-            }
-            throw new Mq9Exception.RequestTimeout(
-                    "TIMEOUT", "not all results before the deadline: " + outage.text());
-        }
-    }
-
-    private <T> List<T> results(Type type, Ends ends) {
         Map<Integer, T> results = new TreeMap<>();
+        Ends ends = new Ends(timeout);
         for (List<Task> tasks = ends.read(); tasks != null; tasks = ends.read()) {
             List<T> values =
                     Parallel.map(
@@ -159,6 +145,7 @@ public final class TaskGroup {
 
     /** The tasks in the order of their ends. */
     private final class Ends extends BatchIterator<Task> {
+        private final long startNs = System.nanoTime();
         private final long endNs;
         private long after;
         private long count;
@@ -166,7 +153,7 @@ public final class TaskGroup {
         private boolean isQuestionLogged;
 
         Ends(Duration timeout) {
-            endNs = System.nanoTime() + timeout.toNanos();
+            endNs = startNs + timeout.toNanos();
         }
 
         Duration remaining() {
@@ -178,7 +165,12 @@ public final class TaskGroup {
             if (hasEnded) {
                 return null;
             }
-            Fields reply = Task.follow(this::page, endNs);
+            Fields reply;
+            try {
+                reply = Task.follow(this::page, endNs);
+            } catch (Mq9Exception.UnavailableError outage) {
+                throw client.errorAtLimit(outage, startNs);
+            }
             List<Task> tasks = reply.list("tasks").stream().map(TaskGroup.this::task).toList();
             if (!reply.list("questions").isEmpty() && tasks.isEmpty() && !isQuestionLogged) {
                 String advice = "use questions, or `mq9 task group questions`";
