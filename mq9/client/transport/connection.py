@@ -31,6 +31,7 @@ import contextlib
 import logging
 import ssl
 import sys
+import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from datetime import UTC, datetime
 from functools import partial
@@ -448,11 +449,17 @@ class Connection:
         """
         age_s = self._outage.on_failure(limit.start_s, patience_s)
         health = self.monitor.health
+        state_age_s = (datetime.now(UTC) - health.since).total_seconds()
         if not health.is_connected:
-            age_s = max(age_s, (datetime.now(UTC) - health.since).total_seconds())
-        if isinstance(failure, Closed | RequestTimeout) or age_s >= patience_s:
+            age_s = max(age_s, state_age_s)
+        is_short = age_s < patience_s and not isinstance(failure, Closed)
+        if not isinstance(failure, RequestTimeout):
+            return RequestTimeout("TIMEOUT", failure.text, status=409) if is_short else failure
+        # A reply that was lost with its link is a timeout, also if each new link is lost.
+        has_lost_link = health.reconnects and state_age_s < time.monotonic() - limit.start_s
+        if is_short or not has_lost_link:
             return failure
-        return RequestTimeout("TIMEOUT", failure.text, status=409)
+        return UnavailableError("UNAVAILABLE", f"unavailable: {health.last_error}", status=409)
 
     async def _wait_in_line(self) -> None:
         """Wait for a link, and continue in the order of the calls.

@@ -22,6 +22,7 @@ import {
   RequestError,
   RequestTimeout,
   UnavailableError,
+  unavailable,
 } from "./errors.js";
 import type { Reply } from "./frames.js";
 import type { Health } from "./health.js";
@@ -245,13 +246,17 @@ export class CommandClient {
    */
   errorAtLimit(failure: unknown, startMs: number): unknown {
     if (!(failure instanceof UnavailableError) || failure instanceof Closed) return failure;
-    const { isConnected, sinceMs } = this.health;
+    const { isConnected, sinceMs, reconnects, lastError } = this.health;
     const ageMs = Math.max(
       this.connection.outage.onFailure(startMs, this.timeoutMs),
       isConnected ? 0 : Date.now() - sinceMs,
     );
-    if (failure instanceof RequestTimeout || ageMs >= this.timeoutMs) return failure;
-    return new RequestTimeout("TIMEOUT", failure.text);
+    const isShort = ageMs < this.timeoutMs;
+    if (!(failure instanceof RequestTimeout))
+      return isShort ? new RequestTimeout("TIMEOUT", failure.text) : failure;
+    // A reply that was lost with its link is a timeout, also if each new link is lost.
+    const hasLostLink = reconnects > 0 && Date.now() - sinceMs < performance.now() - startMs;
+    return isShort || !hasLostLink ? failure : unavailable(`${lastError}`);
   }
 
   /** See `Connection.waitFor`. @internal */
