@@ -201,7 +201,9 @@ async def check_polling(sdk: Driver, patient: Any, hasty: Any) -> None:
         codes, *_ = await asyncio.gather(
             limited_calls(patient, "box~token", "box/t1", "box/g1"), *polls
         )
-    assert codes == ["TIMEOUT"] * 6
+    # In Rust, `result` reports each outage, as in release 0.10: an error has only one variant.
+    of_result = "UNAVAILABLE" if sdk.language == "rust" else "TIMEOUT"
+    assert codes == [of_result, "TIMEOUT", "TIMEOUT"] * 2
     assert set(await asyncio.gather(*map(code_of, never_unavailable))) <= {"TIMEOUT"}
 
 

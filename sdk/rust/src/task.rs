@@ -546,15 +546,14 @@ impl Task {
         timeout: Option<Duration>,
     ) -> Result<TaskStatus, Error> {
         let (end, mut is_question_logged) = (end_after(timeout), false);
-        let (start, client) = (Instant::now(), self.client.until(end));
+        let client = self.client.until(end);
         loop {
             let wait = TASK_WAIT.min(time_until(end));
             let fields =
                 json!({"limit": 0, "after": GENERATION_MAX, "max_wait_ms": milliseconds(wait)});
             let status = match self.get(&client, wait, &fields).await {
                 Err(failure) if is_followed_on(&failure, end) => continue,
-                Err(failure) => return Err(client.error_at_limit(failure, start)),
-                Ok(reply) => self.status_from(&reply)?,
+                reply => self.status_from(&reply?)?,
             };
             if status.has_ended {
                 return Ok(status);
