@@ -74,7 +74,7 @@ func (w *runWaits) canEnd() bool {
 	return w.onlyWaits()
 }
 
-// maySuspendFor reports whether the run can end while it waits for this subtask.
+// maySuspendFor reports whether the run can end while it waits for this subtask, or has just ended.
 func (w *runWaits) maySuspendFor(child string) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -83,7 +83,7 @@ func (w *runWaits) maySuspendFor(child string) bool {
 			return w.isDurable.Load()
 		}
 	}
-	return false
+	return w.isSuspended.Load() // The end of a run removes its waits before their branches notice it.
 }
 
 // questionAge returns for how long the work of other branches has kept a question in this run.
