@@ -1,3 +1,4 @@
+using System.Globalization;
 using System.Text.Json;
 using System.Text.Json.Serialization.Metadata;
 
@@ -146,7 +147,8 @@ internal sealed class MemberKeys(
         }
         foreach (var member in refusesTypos ? missing : [])
         {
-            var (name, isRequired) = (member.Name, IsRequiredScalar(member));
+            var name = member.Name;
+            var isRequired = unknown is not [] && IsRequiredScalar(contract, member);
             if (unknown.Find(each => isRequired || IsTypo(Folded(each), Folded(name))) is { } key)
             {
                 throw Typo($"The field {name} is missing, and the key {key} is unknown", path);
@@ -159,12 +161,21 @@ internal sealed class MemberKeys(
     /// Whether a member is a number or a boolean that its type does not declare as optional. The
     /// function could not tell its zero from an answer.
     /// </summary>
-    private static bool IsRequiredScalar(JsonPropertyInfo member)
+    private static bool IsRequiredScalar(JsonTypeInfo owner, JsonPropertyInfo member)
     {
         var type = member.PropertyType;
         var isScalar = (type.IsPrimitive && type != typeof(char)) || type == typeof(decimal);
-        return isScalar && member.AssociatedParameter is not { HasDefaultValue: true };
+        return isScalar
+            && !(member.AssociatedParameter?.HasDefaultValue ?? HasInitializer(owner, member));
     }
+
+    /// <summary>
+    /// Only a new object shows an initializer, and only one that is not zero or false.
+    /// </summary>
+    private static bool HasInitializer(JsonTypeInfo owner, JsonPropertyInfo member) =>
+        owner.CreateObject?.Invoke() is { } fresh
+        && member.Get?.Invoke(fresh) is IConvertible value
+        && value.ToDouble(CultureInfo.InvariantCulture) != 0;
 
     /// <summary>
     /// Whether two names become equal if each loses at most one letter. Any other key is further

@@ -33,6 +33,7 @@ internal static class Approvals
             new { Guest = ana, Remark = "an unknown key alone is no typo" },
             new Booking(ana)
         );
+        await InitializerMakesMemberOptionalAsync();
     }
 
     private static async Task RecordIsTheSameInEachRunAsync(string? name)
@@ -72,6 +73,14 @@ internal static class Approvals
             );
     }
 
+    private static async Task InitializerMakesMemberOptionalAsync()
+    {
+        var priced = """{"name":"Ana","price":80,"user":"bob"}""";
+        var stay = new Stay { Name = "Ana", Price = 80 };
+        await CheckRefusalAsync(new { Name = "Ana", User = "bob" }, "price", priced, stay);
+        await CheckRefusalAsync(new { Price = 80, Night = 3 }, "nights", priced, stay);
+    }
+
     private static async Task DefaultIsNeverRefusedAsync()
     {
         Equal((await AskAsync(new { Night = 3 })).Result<Guest>().Nights, 0);
@@ -103,6 +112,14 @@ internal static class Approvals
             await task.SleepAsync("forces a replay", Day, stop);
             return answer;
         }
+    }
+
+    private sealed record Stay
+    {
+        public string? Name { get; init; }
+        public int Nights { get; init; } = 1;
+        public bool HasBreakfast { get; set; } = true;
+        public decimal Price { get; init; }
     }
 
     private sealed record Booking(Guest Guest);

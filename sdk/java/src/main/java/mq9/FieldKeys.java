@@ -4,10 +4,12 @@ import com.google.gson.JsonElement;
 import com.google.gson.JsonNull;
 import com.google.gson.JsonParseException;
 import com.google.gson.annotations.SerializedName;
+import java.lang.reflect.Constructor;
 import java.lang.reflect.Field;
 import java.lang.reflect.Modifier;
 import java.util.ArrayList;
 import java.util.Collections;
+import java.util.HashMap;
 import java.util.HashSet;
 import java.util.LinkedHashMap;
 import java.util.List;
@@ -24,15 +26,15 @@ final class FieldKeys {
     /** The keys that Gson accepts for a field, by the name that it writes. */
     private final Map<String, List<String>> keys = new LinkedHashMap<>();
 
-    /**
-     * The numbers and booleans without a null. A function cannot tell their zero from an answer.
-     */
-    private final Set<String> required = new HashSet<>();
+    /** The numbers and booleans without a null, by their names. */
+    private final Map<String, Field> scalars = new HashMap<>();
 
+    private final Class<?> type;
     private final List<String> optionals = new ArrayList<>();
     private final Set<String> declared = new HashSet<>();
 
     FieldKeys(Class<?> type, JsonNames names) {
+        this.type = type;
         for (Field field : ResultType.fieldsOf(type)) {
             List<String> accepted = names.of(field);
             String name = accepted.get(0);
@@ -46,7 +48,7 @@ final class FieldKeys {
             }
             declared.addAll(own);
             if (field.getType().isPrimitive() && field.getType() != char.class) {
-                required.add(name);
+                scalars.put(name, field);
             }
             if (type.isRecord() && field.getType() == Optional.class) {
                 optionals.add(name);
@@ -88,10 +90,35 @@ final class FieldKeys {
 
     private void checkSpelling(String name, List<String> unknown) {
         for (String key : unknown) {
-            if (required.contains(name) || isTypo(folded(key), folded(name))) {
+            if (isTypo(folded(key), folded(name)) || isRequiredScalar(name)) {
                 String text = "the field %s is missing, and the key %s is unknown, at path $";
                 throw new JsonParseException(text.formatted(name, key));
             }
+        }
+    }
+
+    /**
+     * Whether a field is a number or a boolean without a default. The function could not tell its
+     * zero from an answer.
+     */
+    private boolean isRequiredScalar(String name) {
+        return scalars.containsKey(name) && !hasInitializer(scalars.get(name));
+    }
+
+    /** Only a new object shows an initializer, and only one that is not zero or false. */
+    private boolean hasInitializer(Field field) {
+        if (type.isRecord()) { // Gson calls its canonical constructor
+            return false;
+        }
+        try {
+            Constructor<?> constructor = type.getDeclaredConstructor();
+            if (!constructor.trySetAccessible() || !field.trySetAccessible()) {
+                return false;
+            }
+            Object value = field.get(constructor.newInstance());
+            return value instanceof Number number ? number.doubleValue() != 0 : (Boolean) value;
+        } catch (ReflectiveOperationException unusable) {
+            return false; // Without this constructor, Gson runs no initializer.
         }
     }
 

@@ -24,6 +24,13 @@ final class Approvals {
         }
     }
 
+    private static final class Stay {
+        String name;
+        int nights = 1;
+        boolean hasBreakfast = true;
+        double price;
+    }
+
     private static final Duration DAY = Duration.ofDays(1);
 
     private Approvals() {}
@@ -33,6 +40,7 @@ final class Approvals {
         recordIsTheSameInEachRun(false);
         onlyApproversAnswer();
         typosReopenTheQuestion();
+        initializerMakesFieldOptional();
         defaultIsNeverRefused();
         acceptedAnswerKeepsItsValue();
     }
@@ -89,6 +97,14 @@ final class Approvals {
                 "$[1].hasPet",
                 List.of(),
                 null);
+    }
+
+    private static void initializerMakesFieldOptional() {
+        WorkFunction book = task -> task.ask("Which?", Stay.class).nights;
+        Map<String, Object> priced = Map.of("name", "Ana", "price", 80, "user", "bob");
+        checkEqual(1, new Simulation(book).answer("Which?", priced).run("").result(Integer.class));
+        checkRefusal(Stay.class, Map.of("name", "Ana", "user", "bob"), "price", priced, null);
+        checkRefusal(Stay.class, Map.of("price", 80, "night", 3), "nights", priced, null);
     }
 
     /** The right answer has the expected value, unless that is null. */
