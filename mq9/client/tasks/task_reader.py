@@ -217,12 +217,13 @@ class TaskReader:
             try:
                 reply = await self.request(partial(self._wait_once, limit))
             except UnavailableError as failure:
-                has_connection = hasattr(self.client, "channel")  # A test double may lack it.
-                if not limit.left_s and has_connection:
-                    connection = self.client.channel.connection
-                    raise connection.error_at_limit(failure, limit, self.client.timeout_s) from None
-                _check_retry(failure, _now_s() + limit.left_s, f"task {self.id}")
-                continue
+                if limit.left_s:
+                    _check_retry(failure, math.inf, f"task {self.id}")
+                    continue
+                if not hasattr(self.client, "channel"):  # A test double may lack it.
+                    raise
+                connection = self.client.channel.connection
+                raise connection.error_at_limit(failure, limit, self.client.timeout_s) from None
             if "moved_to" in reply:
                 self.address = reply["moved_to"]
                 continue
