@@ -228,7 +228,7 @@ final class JsonScalars implements TypeAdapterFactory {
 
     /** A form sends an empty text for a box that is not checked. */
     private static boolean meansNo(String text) {
-        return text.isEmpty() || text.equals("0") || Boolean.FALSE.equals(Consent.in(text));
+        return text.matches("(?i)|0|off") || Boolean.FALSE.equals(Consent.in(text));
     }
 
     /** The error for the value that the reader has just returned. */
