@@ -207,9 +207,10 @@ final class ExactValues {
                         new Line(new BigDecimal("19.90"), true),
                         new Line(new BigDecimal(2), false)),
                 List.of(Json.parse(json.replace('\'', '"'), Line[].class)));
-        checkEqual(
-                new Line(null, false),
-                Json.parse("{\"_unitPrice\": {}, \"dryRun\": \"no\"}", Line.class));
+        for (String no : List.of("no", "0", "Off", "")) {
+            String form = "{\"_unitPrice\": {}, \"dryRun\": \"%s\"}".formatted(no);
+            checkEqual(new Line(null, false), Json.parse(form, Line.class));
+        }
         try {
             check(false, Json.parse("{\"dry_run\": \"yes\"}", Line.class));
         } catch (IllegalArgumentException refusal) {
