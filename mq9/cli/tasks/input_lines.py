@@ -18,7 +18,7 @@ from mq9.errors import error
 _NO_SPACE: Final = re.compile(r"\S")
 _LINE_BREAK: Final = re.compile(r"[\r\n]")
 # Such a line begins indented JSON, also if that is cut off or has a mistake further down.
-_ONLY_OPENING: Final = re.compile(r"\s*+([\[{])[\[{ \t]*+[\r\n]")
+_is_only_opening: Final = re.compile(r"[\[{ \t]++[\r\n]").match
 # Only the end of each value matters, and Python refuses to convert very long integers.
 _decoder: Final = json.JSONDecoder(parse_int=str)
 
@@ -76,11 +76,10 @@ def _json_over_several_lines(text: str) -> int:
         try:
             _, end = _decoder.raw_decode(text, start)
         except (ValueError, RecursionError):
-            break
+            return _line_at(text, start) if _is_only_opening(text, start) else 0
         if _LINE_BREAK.search(text, start, end):
             return _line_at(text, start)
-    opening = _ONLY_OPENING.match(text, end)
-    return 0 if opening is None else _line_at(text, opening.start(1))
+    return 0
 
 
 def _line_at(text: str, position: int) -> int:
