@@ -111,10 +111,12 @@ async def test_reconnects(proxy: Proxy, sdk: Driver, client: Any, box: str) -> N
 async def test_long_interruption(proxy: Proxy, sdk: Driver, client: Any, box: str) -> None:
     """K8: also errors at the deadline of a FETCH do not end a consumer."""
     behind = await sdk.connect(proxy.url, timeout_s=0.2, reconnect_delay_s=0.02)
-    worker = await behind.work(box, **GROUP)
+    # The cut can lose the reply to the first acknowledgement, so that the client counts that message as in progress.
+    # If the FETCH with the second message then misses its deadline, that message waits for the end of its lease.
+    worker = await behind.work(box, ack_wait_s=5, **GROUP)
     await fill(client, box, 1)
     await (await worker.event("run")).finish(None)
-    # Beside a message in progress, the message of a lost reply would wait for the end of its lease.
+    # Without the acknowledgement, the broker would deliver the first message again.
     while await group(client, box) != (0, 0):
         pass
     proxy.refuse()
