@@ -58,9 +58,12 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def _use_new_sdks() -> None:
     """Build the other clients from the checkout. The programs of their READMEs stay old."""
-    programs = import_module("sdk.conformance.sdks").PROGRAMS
-    for language, program in programs.items():
-        programs[language] = replace(program, root=Path(os.environ["COMPAT_CHECKOUT"], "sdk"))
+    sdks = import_module("sdk.conformance.sdks")
+    new_root = Path(os.environ["COMPAT_CHECKOUT"], "sdk")
+    for language, program in sdks.PROGRAMS.items():
+        sdks.PROGRAMS[language] = replace(program, root=new_root)
+    # The old Spring service is compiled against this JAR, whose name has the version of `mq9`.
+    sdks.JAVA_PACKAGE = replace(sdks.JAVA_PACKAGE, root=new_root)
 
 
 @pytest.hookimpl(tryfirst=True)
