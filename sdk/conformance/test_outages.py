@@ -176,13 +176,13 @@ async def test_limits_with_a_silent_broker(sdk: Driver, nats_server: NatsServer)
         assert await limited_calls(client, "box~token", "box/t1", "box/g1") == ["TIMEOUT"] * 6
 
 
-async def check_polling(sdk: Driver, patient: Any, hasty: Any) -> None:
+async def check_polling(sdk: Driver, patient: Any, hasty: Any, limit_s: float = 0.1) -> None:
     """Check the calls of a client whose deadline outlasts the outage, and of one whose does not."""
     task, group = await hasty.task("box/t1"), await hasty.task_group("box/g1")
     calls = {
-        "result": partial(task.result, timeout_s=0.1),
-        "receive": partial(hasty.receive, "box~token", timeout_s=0.1),
-        "results": partial(group.results, timeout_s=0.1),
+        "result": partial(task.result, timeout_s=limit_s),
+        "receive": partial(hasty.receive, "box~token", timeout_s=limit_s),
+        "results": partial(group.results, timeout_s=limit_s),
     }
     never_unavailable = ONLY_TIMEOUT.get(sdk.language, ())
 
@@ -215,13 +215,19 @@ async def test_limits_with_an_unreachable_broker(outage: Outage, sdk: Driver) ->
     await check_polling(sdk, *clients)
 
 
-async def test_limits_with_a_refusing_broker(sdk: Driver, nats_server: NatsServer) -> None:
-    """T12: the same holds for an outage that the state of the connection does not show."""
+@pytest.mark.parametrize("limit_s", [0.3, 3])
+async def test_limits_with_a_refusing_broker(
+    sdk: Driver, nats_server: NatsServer, limit_s: float
+) -> None:
+    """T12: the same holds for an outage that the state of the connection does not show.
+
+    With these limits, a FETCH outlasts its own `receive`, and fails well before the limit of a later one.
+    """
     async with scripted_broker(nats_server) as broker:
         broker.answer = lambda _: {"error": "no leader", "code": "UNAVAILABLE"}
         url = nats_server.url
         clients = [await sdk.connect(url, timeout_s=each) for each in (PATIENT_S, HASTY_S)]
-        await check_polling(sdk, *clients)
+        await check_polling(sdk, *clients, limit_s=limit_s)
 
 
 async def test_limit_of_zero_asks_once(outage: Outage, sdk: Driver, direct: mq9.Client) -> None:

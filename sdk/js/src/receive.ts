@@ -55,6 +55,11 @@ class Inbox {
    * connection.
    */
   #isReplyMissing = false;
+  /**
+   * Why the broker has not served the last FETCH. A FETCH is retried until the client's deadline,
+   * so the call that has begun it may end before it learns of this.
+   */
+  #outage?: UnavailableError;
 
   constructor(
     private readonly client: CommandClient,
@@ -122,8 +127,10 @@ class Inbox {
         if (receiveLoops.isEnding && !this.#message) continue;
         const isTemporary = failure instanceof UnavailableError || failure instanceof CapacityError; // too many workers wait
         const isLate = performance.now() >= endMs && failure instanceof UnavailableError;
-        if (!isTemporary || isLate || failure instanceof Closed)
-          throw this.client.errorAtLimit(failure, startMs);
+        if (!isTemporary || isLate || failure instanceof Closed) {
+          const cause = failure instanceof RequestTimeout ? (this.#outage ?? failure) : failure;
+          throw this.client.errorAtLimit(cause, startMs);
+        }
         this.client.logger.warn(`cannot receive from ${this.mailAddress}: ${failure}; retrying`);
         await waiter.wait(Math.min(backoff.next(), timeLeftMs(endMs)));
       }
@@ -138,9 +145,16 @@ class Inbox {
 
   #beginFetch(waitMs: number): Promise<void> {
     this.#fetchEndMs = performance.now() + waitMs;
-    this.#fetching = this.#fetch(waitMs).finally(() => {
-      this.#fetching = undefined;
-    });
+    this.#fetching = this.#fetch(waitMs)
+      .catch((failure) => {
+        const isRefused =
+          failure instanceof UnavailableError && !(failure instanceof RequestTimeout);
+        this.#outage = isRefused ? failure : undefined;
+        throw failure;
+      })
+      .finally(() => {
+        this.#fetching = undefined;
+      });
     return this.#fetching;
   }
 
@@ -152,6 +166,7 @@ class Inbox {
     const options = { groupName, numMsgs: 1, maxWaitMs, hold, fence: true };
     const { messages, leaseMs } = await client.fetchLeased(mailAddress, options);
     this.#isReplyMissing = false;
+    this.#outage = undefined;
     const [message] = messages;
     if (!message) return;
     const waiter = this.#waiter;

@@ -2,6 +2,7 @@ package mq9;
 
 import java.time.Duration;
 import java.util.List;
+import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.TimeUnit;
@@ -33,6 +34,13 @@ final class Inbox extends Message.Source {
     private volatile Lease lease;
     private volatile boolean
             isReplyMissing; // of the last FETCH: it may have leased a message to this connection
+
+    /**
+     * Why the broker has not served the last FETCH, or null. A FETCH is retried until the client's
+     * deadline, so the call that has begun it may end before it learns of this.
+     */
+    private volatile Mq9Exception outage;
+
     private volatile CompletableFuture<Void> fetching = CompletableFuture.completedFuture(null);
     private volatile CompletableFuture<Void> returning = CompletableFuture.completedFuture(null);
 
@@ -125,9 +133,11 @@ final class Inbox extends Message.Source {
         if (new Attempts(connection, time).endsInTime(fetching)) {
             return;
         }
-        throw connection.isConnected()
-                ? new Mq9Exception.RequestTimeout("TIMEOUT", "no reply before the deadline")
-                : Mq9Exception.unavailable(connection.tracker.notConnected());
+        if (!connection.isConnected()) {
+            throw Mq9Exception.unavailable(connection.tracker.notConnected());
+        }
+        throw Objects.requireNonNullElse(
+                outage, new Mq9Exception.RequestTimeout("TIMEOUT", "no reply before the deadline"));
     }
 
     /**
@@ -154,9 +164,14 @@ final class Inbox extends Message.Source {
         for (Duration next = wait; ; next = Duration.ZERO) {
             try {
                 fetch(next);
+                outage = null;
                 return;
             } catch (Mq9Exception.RequestTimeout unanswered) {
+                outage = null;
                 Connection.LOGGER.log(System.Logger.Level.DEBUG, "a FETCH has no reply; retrying");
+            } catch (Mq9Exception.UnavailableError unavailable) {
+                outage = unavailable;
+                throw unavailable;
             }
         }
     }
