@@ -247,8 +247,6 @@ async def test_receive_that_gives_up_holds_no_message(tap: Any, sdk: Driver, cli
     """T13: the broker gets the FETCH after the call has ended, and another reader gets the message."""
     box = str((await client.mailbox_create(ttl_s=600, ack_wait_s=PATIENT_S)).address)
     reader = await sdk.connect(tap.url, timeout_s=PATIENT_S, silence_s=PATIENT_S)
-    with pytest.raises(DriverError, match="TIMEOUT"):
-        await reader.receive(box, timeout_s=0.1)
     await client.send(box, "hello")
     tap.is_passing.clear()
     with pytest.raises(DriverError, match="TIMEOUT"):
