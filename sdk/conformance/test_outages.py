@@ -221,7 +221,7 @@ async def test_limits_with_a_refusing_broker(
 ) -> None:
     """T12: the same holds for an outage that the state of the connection does not show.
 
-    With these limits, a FETCH outlasts its own `receive`, and fails well before the limit of a later one.
+    With these limits, a FETCH outlasts its own `receive`, and fails during a later one.
     """
     async with scripted_broker(nats_server) as broker:
         broker.answer = lambda _: {"error": "no leader", "code": "UNAVAILABLE"}

@@ -41,6 +41,7 @@ final class Inbox extends Message.Source {
      */
     private volatile Mq9Exception outage;
 
+    private volatile long replyDueNs; // when the broker ends the wait of the last FETCH
     private volatile CompletableFuture<Void> fetching = CompletableFuture.completedFuture(null);
     private volatile CompletableFuture<Void> returning = CompletableFuture.completedFuture(null);
 
@@ -98,9 +99,13 @@ final class Inbox extends Message.Source {
                         && !own.isDone()) { // the FETCH of an earlier call may have just ended
                     Duration wait =
                             remaining.compareTo(Consumer.WAIT) < 0 ? remaining : Consumer.WAIT;
+                    replyDueNs = System.nanoTime() + wait.toNanos();
                     fetching =
                             CompletableFuture.runAsync(
                                     () -> fetchUntilReply(wait), client.connection.executor);
+                    awaitFetch(remaining.plus(Commands.LAST_REPLY));
+                } else if (replyDueNs - endNs <= 0) {
+                    // The FETCH of an earlier call is due too, so a missing reply shows an outage.
                     awaitFetch(remaining.plus(Commands.LAST_REPLY));
                 }
                 CompletableFuture.anyOf(own, fetching)
@@ -127,7 +132,7 @@ final class Inbox extends Message.Source {
         }
     }
 
-    /** Waits for the end of this call's FETCH. A slow link prolongs the time. */
+    /** Waits for the end of a FETCH that is due. A slow link prolongs the time. */
     private void awaitFetch(Duration time) {
         Connection connection = client.connection;
         if (new Attempts(connection, time).endsInTime(fetching)) {
@@ -169,9 +174,9 @@ final class Inbox extends Message.Source {
             } catch (Mq9Exception.RequestTimeout unanswered) {
                 outage = null;
                 Connection.LOGGER.log(System.Logger.Level.DEBUG, "a FETCH has no reply; retrying");
-            } catch (Mq9Exception.UnavailableError unavailable) {
-                outage = unavailable;
-                throw unavailable;
+            } catch (Mq9Exception failure) {
+                outage = failure instanceof Mq9Exception.UnavailableError ? failure : null;
+                throw failure;
             }
         }
     }
