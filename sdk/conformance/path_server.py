@@ -48,6 +48,7 @@ class PathServer:
         self.requests = 0
         self._changed = asyncio.Event()
         self._clients: dict[asyncio.StreamWriter, list[Subscribe]] = {}
+        self._handlers: dict[asyncio.StreamWriter, asyncio.Task[Any]] = {}
 
     async def start(self) -> None:
         self._listener = await asyncio.get_running_loop().create_server(
@@ -61,7 +62,9 @@ class PathServer:
         self.cut()
 
     def cut(self) -> None:
-        for writer in tuple(self._clients):
+        for writer, handler in self._handlers.items():
+            # After only an abort, a running `start_tls` would succeed, and leave the writer without a transport.
+            handler.cancel()
             writer.transport.abort()
 
     def announce(self, *servers: PathServer | str) -> None:
@@ -97,13 +100,14 @@ class PathServer:
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.accepted += 1
         self._clients[writer] = []
+        self._handlers[writer] = cast(asyncio.Task[Any], asyncio.current_task())
         self._changed.set()
         try:
             with suppress(OSError, ProtocolError, asyncio.CancelledError):
                 if not self.is_closing:
                     await self._serve(reader, writer)
         finally:
-            del self._clients[writer]
+            del self._clients[writer], self._handlers[writer]
             writer.transport.abort()
             self.ended += 1
             self._changed.set()
