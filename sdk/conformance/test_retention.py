@@ -60,7 +60,9 @@ async def test_caller_learns_of_an_eviction(small: MemoryServer, client: Any) ->
 async def fill(client: Any, box: str) -> None:
     """No worker gets delayed messages, and the broker cannot reclaim them."""
     sends = [client.send(box, PIECE, delay_s=3600) for _ in range(MAILBOX_BYTES // len(PIECE) + 1)]
-    assert "MAILBOX_FULL" in str(await asyncio.gather(*sends, return_exceptions=True))
+    outcomes = await asyncio.gather(*sends, return_exceptions=True)
+    failures = [each for each in outcomes if isinstance(each, BaseException)]
+    assert "MAILBOX_FULL" in str(failures), failures
 
 
 async def test_uploads_of_accepted_work(client: Any, tmp_path: Path) -> None:
