@@ -61,8 +61,8 @@ async def fill(client: Any, box: str) -> None:
     """No worker gets delayed messages, and the broker cannot reclaim them."""
     sends = [client.send(box, PIECE, delay_s=3600) for _ in range(MAILBOX_BYTES // len(PIECE) + 1)]
     outcomes = await asyncio.gather(*sends, return_exceptions=True)
-    failures = [each for each in outcomes if isinstance(each, BaseException)]
-    assert "MAILBOX_FULL" in str(failures), failures
+    failures = str([each for each in outcomes if isinstance(each, BaseException)])
+    assert "MAILBOX_FULL" in failures, failures
 
 
 async def test_uploads_of_accepted_work(client: Any, tmp_path: Path) -> None:
