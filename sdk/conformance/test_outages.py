@@ -226,8 +226,8 @@ async def test_limits_with_a_refusing_broker(
     async with scripted_broker(nats_server) as broker:
         broker.answer = lambda _: {"error": "no leader", "code": "UNAVAILABLE"}
         url = nats_server.url
-        clients = [await sdk.connect(url, timeout_s=each) for each in (PATIENT_S, HASTY_S)]
-        await check_polling(sdk, *clients, limit_s=limit_s)
+        patient, hasty = [await sdk.connect(url, timeout_s=each) for each in (PATIENT_S, HASTY_S)]
+        await check_polling(sdk, patient, hasty, limit_s)
 
 
 async def test_limit_of_zero_asks_once(outage: Outage, sdk: Driver, direct: mq9.Client) -> None:
