@@ -19,6 +19,7 @@ from sdk.conformance.stepping import clocked, new_box, run_step
 from tests.client.proxy import Proxy
 from tests.cluster.processes import Cluster
 from tests.support.nats_server import NatsServer
+from tests.support.real_time import pause_for
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(90, func_only=True)]
 __all__ = ["clocked"]  # a fixture
@@ -153,6 +154,12 @@ async def test_lease_ends_in_an_outage(
         await direct.close()
 
 
+async def error_code(call: Awaitable[Any]) -> str:
+    with pytest.raises(DriverError) as caught:
+        await call
+    return caught.value.code
+
+
 async def limited_calls(client: Any, box: str, task_id: str, group_id: str) -> list[str]:
     """Return the error codes of calls with a limit of zero, and with a short one."""
     task, group = await client.task(task_id), await client.task_group(group_id)
@@ -187,9 +194,7 @@ async def check_polling(sdk: Driver, patient: Any, hasty: Any, limit_s: float = 
     never_unavailable = ONLY_TIMEOUT.get(sdk.language, ())
 
     async def code_of(name: str) -> str:
-        with pytest.raises(DriverError) as caught:
-            await calls[name]()
-        return caught.value.code
+        return await error_code(calls[name]())
 
     async def poll(name: str) -> None:
         while (code := await code_of(name)) == "TIMEOUT":
@@ -228,6 +233,23 @@ async def test_limits_with_a_refusing_broker(
         url = nats_server.url
         patient, hasty = [await sdk.connect(url, timeout_s=each) for each in (PATIENT_S, HASTY_S)]
         await check_polling(sdk, patient, hasty, limit_s)
+
+
+async def test_loop_with_pauses_learns_of_an_outage(sdk: Driver, nats_server: NatsServer) -> None:
+    """T12: a program that works between its calls gets UNAVAILABLE too.
+
+    A FETCH is still running when the next `receive` begins, and two pauses outlast the client's
+    deadline. So if that `receive` did not count as a failure, each outage would look like a new one.
+    """
+    async with scripted_broker(nats_server) as broker, asyncio.timeout(3 * DEADLINE_S):
+        broker.answer = lambda _: {"error": "no leader", "code": "UNAVAILABLE"}
+        client = await sdk.connect(nats_server.url, timeout_s=5)
+        call = partial(client.receive, "box~token")
+        if "receive" in ONLY_TIMEOUT.get(sdk.language, ()):
+            call = (await client.task("box/t1")).result
+        while (code := await error_code(call(timeout_s=0.1))) == "TIMEOUT":
+            await pause_for(3)
+        assert code == "UNAVAILABLE"
 
 
 async def test_limit_of_zero_asks_once(outage: Outage, sdk: Driver, direct: mq9.Client) -> None:
