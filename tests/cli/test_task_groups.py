@@ -50,6 +50,18 @@ def test_lines_that_resemble_json_stay_tasks(cli: Cli, box: str) -> None:
     assert count("[\n1\n]\n", "--type", "text") == 3
 
 
+def test_text_among_json_lines_gets_a_warning(cli: Cli, box: str) -> None:
+    def warning(text: str, *options: str) -> str:
+        return cli.ok("task", "submit-many", box, *options, stdin=text).err
+
+    cut_off = '{"order": 1}\n{"order": 2}\n{"order":'
+    assert "line 3 of standard input is submitted as text" in warning(cut_off)
+    assert "line 2 of standard input is submitted as text" in warning("[1]\n\n[2]\n")
+    assert "warning" not in warning(cut_off, "--type", "text")
+    assert "warning" not in warning('{"order": 1}\r\n[2]\r\n\r\n')
+    assert "warning" not in warning("[urgent] call Ann\n42\n")
+
+
 def test_file_becomes_a_group(
     cli: Cli, box: str, shared_server: ServerProcess, tmp_path: Path
 ) -> None:

@@ -50,6 +50,8 @@ def read_inputs(file: str, kind: str | None) -> list[Any]:
             raise click.UsageError(f"line {number} of {name}: {failure.message}") from None
     if not values:
         raise error("INVALID_REQUEST", reason=f"{name} has no lines")
+    if kind is None:
+        _warn_of_mixed_lines(lines, name)
     return values
 
 
@@ -80,6 +82,30 @@ def _json_over_several_lines(text: str) -> int:
         if _LINE_BREAK.search(text, start, end):
             return _line_at(text, start)
     return 0
+
+
+def _warn_of_mixed_lines(lines: list[str], name: str) -> None:
+    """Name the first line that is text among JSON lines, as the last one of a file that is cut off.
+
+    A refusal would break scripts that submit such files on purpose.
+    """
+    are_json = [_is_object_or_list(line) for line in lines]
+    if any(are_json) and not all(are_json):
+        output.note(
+            f"warning: line {are_json.index(False) + 1} of {name} is submitted as text, although "
+            f"line {are_json.index(True) + 1} is JSON. With --type json, blank lines are skipped, "
+            "and other text is an error"
+        )
+
+
+def _is_object_or_list(line: str) -> bool:
+    if not line.lstrip().startswith(("{", "[")):
+        return False
+    try:
+        _decoder.decode(line)
+    except (ValueError, RecursionError):
+        return False
+    return True
 
 
 def _line_at(text: str, position: int) -> int:
