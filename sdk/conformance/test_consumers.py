@@ -11,6 +11,7 @@ import pytest
 import mq9
 from sdk.conformance.driver import Driver, DriverError
 from tests.client.proxy import Proxy
+from tests.support.real_time import pause_for
 from tests.support.server import ServerProcess
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
@@ -218,6 +219,21 @@ async def test_busy_worker_leaves_messages_to_others(client: Any, box: str, othe
     worker = await client.work(box, group_name="g")
     await worker.event("run")
     assert len(await other.fetch(box, group_name="g")) == 9
+
+
+async def test_work_that_turns_slow_leaves_messages_to_others(
+    client: Any, box: str, other: Any
+) -> None:
+    """K1: the batch that a loop has fetched for fast work returns, and the loop keeps its order."""
+    await fill(client, box, 150)
+    loop = await client.consume(box, **GROUP)
+    msg_ids = [(await loop.next()).msg_id for _ in range(40)]
+    # The loop never stands still for a second, so it would otherwise hold its batch to the end.
+    for _ in range(10):
+        await pause_for(0.4)
+        msg_ids.append((await loop.next()).msg_id)
+    assert msg_ids == list(range(1, 51))
+    assert await returned(other, box, 100) == [(msg_id, 1) for msg_id in range(51, 151)]
 
 
 async def test_watch(client: Any, box: str) -> None:

@@ -48,7 +48,7 @@ type inflightMessages struct {
 	finished      map[int64]time.Time // the create times of messages; see onAckRejected
 	acknowledged  map[int64]bool      // since the last FETCH was sent, whose reply may still contain them
 	slowest       float64             // seconds for one message; until the first one is handled, assume slow work
-	waitingSince  time.Time           // when the workers last took a message, or when the buffer was last empty
+	waitingSince  time.Time           // when the workers last kept up, or when the buffer was last empty
 	isUnbuffered  bool                // since a message that must not wait
 	arrivals      int                 // since arrivalsSince
 	arrivalsSince time.Time
@@ -193,7 +193,10 @@ func (f *inflightMessages) next(now time.Time) *Message {
 		message := f.buffer[0]
 		f.buffer = f.buffer[1:]
 		if lease := f.leases[message.MsgID]; lease != nil && lease.end.After(now) {
-			f.started[message.MsgID], f.waitingSince = now, now
+			f.started[message.MsgID] = now
+			if len(f.buffer) < f.window() { // the workers keep up
+				f.waitingSince = now
+			}
 			return message
 		}
 		f.remove(message.MsgID)
@@ -201,12 +204,12 @@ func (f *inflightMessages) next(now time.Time) *Message {
 	return nil
 }
 
-// isStalled reports whether buffered messages wait because the workers have been busy for too long.
+// isStalled reports whether buffered messages wait because the workers have not kept up for too long.
 func (f *inflightMessages) isStalled(now time.Time) bool {
 	return len(f.buffer) > 0 && now.Sub(f.waitingSince) >= stalled
 }
 
-// stopWaiting forgets the buffered messages if the workers have been busy for too long.
+// stopWaiting forgets the buffered messages if the workers have not kept up for too long.
 func (f *inflightMessages) stopWaiting(now time.Time) []returned {
 	if !f.isStalled(now) {
 		return nil

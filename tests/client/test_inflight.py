@@ -76,6 +76,24 @@ def test_buffered_messages_return_when_no_worker_takes_them() -> None:
     assert inflight.fetch_size() == 0
 
 
+def test_batch_returns_when_the_work_turns_slow() -> None:
+    """Each message takes less than STALLED_S, so the worker never stands still for that long."""
+    inflight = _fast(100)
+    _add(inflight, range(1, 101))
+    _handle(inflight, 0, STALLED_S / 2)
+    _handle(inflight, STALLED_S / 2, STALLED_S)
+    assert inflight.stop_waiting(STALLED_S) == [("f", msg_id) for msg_id in range(3, 101)]
+
+
+def test_batch_stays_after_one_slow_message() -> None:
+    inflight = _fast(100)
+    _add(inflight, range(1, 101))
+    _handle(inflight, 0, STALLED_S / 2)
+    for _ in range(30):
+        _handle(inflight, STALLED_S / 2, STALLED_S / 2)
+    assert inflight.stop_waiting(STALLED_S) == []
+
+
 def test_fetch_size_waits_for_half_of_the_capacity() -> None:
     inflight = _fast(4)
     assert inflight.fetch_size() == 4

@@ -530,11 +530,11 @@ class Consumer:
         wait_s = self._options.get("max_wait_s", EMPTY_WAIT_S if self._until_empty else WAIT_S)
         is_caught_up = False  # the last FETCH has probably found all messages
         while not self._is_stopping:
-            # If all workers stay busy, other members of the group should get the buffer.
-            stalled = self._inflight.stop_waiting(time.monotonic())
-            if stalled:
+            # If the workers do not keep up, other members of the group should get the buffer. The
+            # window closes first, because a message on its way would overtake the returned ones.
+            if self._inflight.is_stalled(time.monotonic()):
                 await self._window.close()
-                self._unhandled["release"] += stalled
+                self._unhandled["release"] += self._inflight.stop_waiting(time.monotonic())
                 await self._return_unhandled()
                 await self._wait_for_program()
             if not self._wants_window:

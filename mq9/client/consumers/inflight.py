@@ -17,7 +17,9 @@ How much to fetch:
   messages. So slow work is fetched one by one, and fast work in batches.
 - From the first message with a time limit or a rate limit on, the window is one message for each
   worker (time_limits.py).
-- If the workers start no message for STALLED_S, the consumer returns the buffered ones.
+- The workers *keep up* when they start a message, and the rest of the buffer fits the window. If
+  they have not done so for STALLED_S, the consumer returns the buffered messages. A start alone is
+  not enough: if the work turns slow, a batch that was fetched for fast work would stay for minutes.
 - Handled messages do not count, up to PENDING_ACKS_MAX. If that many acknowledgements wait, the
   broker or the program is stuck, and more work would be useless.
 
@@ -79,7 +81,7 @@ class InflightMessages:
         self._acknowledged: set[int] = set()
         # The time for one message. Until the first one is handled, assume slow work.
         self._slowest_s = SOON_S
-        # When the workers last took a message, or when the buffer was last empty.
+        # When the workers last kept up, or when the buffer was last empty.
         self._waiting_since_s = 0.0
 
     # --- Fetching ---------------------------------------------------------------------------------
@@ -207,7 +209,9 @@ class InflightMessages:
                 message = self._buffer.popleft()
                 lease = self._leases.get(message.msg_id)
                 if lease is not None and lease.end_s > now_s:
-                    self._started_s[message.msg_id] = self._waiting_since_s = now_s
+                    self._started_s[message.msg_id] = now_s
+                    if len(self._buffer) < self.window:
+                        self._waiting_since_s = now_s
                     return message
                 self._remove(message.msg_id)
             return None
@@ -216,13 +220,16 @@ class InflightMessages:
     def is_buffering(self) -> bool:
         return bool(self._buffer)
 
+    def is_stalled(self, now_s: float) -> bool:
+        """Return whether buffered messages wait for workers that have not kept up for too long."""
+        return bool(self._buffer) and now_s - self._waiting_since_s >= STALLED_S
+
     def stop_waiting(self, now_s: float) -> list[Returned]:
-        """If the workers have been busy for too long, remove and return the buffered messages."""
+        """If the buffered messages are stalled, remove and return them."""
         with self.lock:
-            waited_s = now_s - self._waiting_since_s
-            if not self._buffer or waited_s < STALLED_S:
+            if not self.is_stalled(now_s):
                 return []
-            self._slowest_s = max(self._slowest_s, waited_s)
+            self._slowest_s = max(self._slowest_s, now_s - self._waiting_since_s)
             return self.clear_buffer()
 
     def on_handled(self, message: Message, now_s: float) -> bool:

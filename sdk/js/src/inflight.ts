@@ -44,7 +44,7 @@ export class InflightMessages {
   #slowestS = SOON_S; // time for one message; until the first one is handled, assume slow work
   #arrivals = { sinceS: 0, count: 0 };
   #batchesUntilS = 0;
-  #waitingSinceS = 0; // when the workers last took a message, or when the buffer was last empty
+  #waitingSinceS = 0; // when the workers last kept up, or when the buffer was last empty
 
   /** `limit` is the largest window. `workers` handle messages at the same time. */
   constructor(
@@ -153,7 +153,7 @@ export class InflightMessages {
       const lease = this.#leases.get(message.msgId);
       if (lease && lease.endS > nowS) {
         this.#startedS.set(message.msgId, nowS);
-        this.#waitingSinceS = nowS;
+        if (this.#buffer.length < this.window) this.#waitingSinceS = nowS; // the workers keep up
         return message;
       }
       this.remove(message.msgId);
@@ -165,12 +165,12 @@ export class InflightMessages {
     return this.#buffer.length > 0;
   }
 
-  /** Whether buffered messages wait because the workers have been busy for too long. */
+  /** Whether buffered messages wait because the workers have not kept up for too long. */
   isStalled(nowS: number): boolean {
     return this.#buffer.length > 0 && nowS - this.#waitingSinceS >= STALLED_S;
   }
 
-  /** If the workers have been busy for too long, forget the buffered messages. */
+  /** If the workers have not kept up for too long, forget the buffered messages. */
   stopWaiting(nowS: number): Returned[] {
     if (!this.isStalled(nowS)) return [];
     this.#slowestS = Math.max(this.#slowestS, nowS - this.#waitingSinceS);

@@ -52,7 +52,7 @@ pub(crate) struct InflightMessages {
     finished: HashMap<i64, SystemTime>, // the create times of messages; see on_ack_rejected
     acknowledged: HashSet<i64>, // since the last FETCH was sent, whose reply may still contain them
     slowest: f64, // seconds for one message; until the first one is handled, assume slow work
-    waiting_since: Instant, // when the workers last took a message, or when the buffer was last empty
+    waiting_since: Instant, // when the workers last kept up, or when the buffer was last empty
 
     reportable: HashMap<i64, Report>, // the unfinished messages of windows
     reports: Vec<Report>,             // not sent yet
@@ -210,7 +210,10 @@ impl InflightMessages {
                 .is_some_and(|lease| lease.end() > now)
             {
                 self.started.insert(message.msg_id, now);
-                self.waiting_since = now;
+                let workers_keep_up = self.buffer.len() < self.window();
+                if workers_keep_up {
+                    self.waiting_since = now;
+                }
                 return Some(message);
             }
             self.remove(message.msg_id);
@@ -218,7 +221,7 @@ impl InflightMessages {
         None
     }
 
-    /// Whether buffered messages wait for workers that have been busy for too long.
+    /// Whether buffered messages wait for workers that have not kept up for too long.
     pub fn is_stalled(&self, now: Instant) -> bool {
         self.has_buffered() && now.saturating_duration_since(self.waiting_since) >= STALLED
     }

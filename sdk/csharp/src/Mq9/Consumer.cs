@@ -656,9 +656,9 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             lock (Gate)
             {
                 _hasCapacity.Clear();
-                GiveUp(Outcome.Release, _inflight.StopWaiting(Clock.Now));
                 _inflight.OnFetchSent(); // no reply to an earlier FETCH is on its way
-                if (_unhandled.Count > 0) // an open window would get returned messages again
+                // An open window would get returned messages again, and a message on its way would overtake them.
+                if (_unhandled.Count > 0 || _inflight.IsStalled(Clock.Now))
                 {
                     window.End();
                 }

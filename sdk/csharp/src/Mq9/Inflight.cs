@@ -35,7 +35,7 @@ internal sealed class InflightMessages(int limit, int workers)
     private readonly HashSet<long> _acknowledged = []; // since the last FETCH was sent, whose reply may still contain them
     private Queue<Message> _buffer = [];
     private double _slowestSeconds = SoonSeconds; // for one message; until the first one is handled, assume slow work
-    private TimeSpan _waitingSince; // when the workers last took a message, or when the buffer was last empty
+    private TimeSpan _waitingSince; // when the workers last kept up, or when the buffer was last empty
 
     /// <summary>One more for each run that waits for a subtask in the same mailbox.</summary>
     public int Workers { get; set; } = workers;
@@ -147,7 +147,11 @@ internal sealed class InflightMessages(int limit, int workers)
         {
             if (LeaseOf(message.MsgId)?.End > now)
             {
-                _started[message.MsgId] = _waitingSince = now;
+                _started[message.MsgId] = now;
+                if (_buffer.Count < Window) // the workers keep up
+                {
+                    _waitingSince = now;
+                }
                 return message;
             }
             Remove(message.MsgId);
@@ -155,10 +159,13 @@ internal sealed class InflightMessages(int limit, int workers)
         return null;
     }
 
-    /// <summary>Forgets the buffered messages if the workers have been busy for too long.</summary>
+    /// <summary>Whether buffered messages wait for workers that have not kept up for too long.</summary>
+    public bool IsStalled(TimeSpan now) => IsBuffering && now - _waitingSince >= Stalled;
+
+    /// <summary>Forgets the buffered messages if they are stalled.</summary>
     public List<Returned> StopWaiting(TimeSpan now)
     {
-        if (!IsBuffering || now - _waitingSince < Stalled)
+        if (!IsStalled(now))
         {
             return [];
         }

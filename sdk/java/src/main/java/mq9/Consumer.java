@@ -443,22 +443,15 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
                 : Map.of("worker", Workers.name(), "journal", Journal.FORMAT, "version", version);
     }
 
-    /**
-     * Other members of the group can have the buffered messages while all workers are busy. The
-     * caller holds the lock.
-     */
-    private void giveUpWaiting() {
-        addUnhandled("release", inflight.stopWaiting(System.nanoTime()));
-        addUnhandled("release", inflight.clearSurplus());
-    }
-
     /** How many messages to fetch. If that is none, waits until this may have changed. */
     private int awaitCapacity() {
         int count =
                 keeper.locked(
                         () -> {
                             hasCapacity.clear();
-                            giveUpWaiting();
+                            // Other members of the group can start these messages sooner.
+                            addUnhandled("release", inflight.stopWaiting(System.nanoTime()));
+                            addUnhandled("release", inflight.clearSurplus());
                             return inflight.fetchSize();
                         });
         returnUnhandled(Duration.ZERO);
@@ -515,16 +508,16 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
 
     /**
      * Changes the size of the window and waits, or closes it. It must be closed before messages
-     * return, or it gets them again.
+     * return, or it gets them again, and a message on its way overtakes them.
      */
     private void keepWindow() {
         int size =
                 keeper.locked(
                         () -> {
                             hasCapacity.clear();
-                            giveUpWaiting();
+                            addUnhandled("release", inflight.clearSurplus());
                             inflight.onFetchSent(); // no reply to an earlier FETCH is on its way
-                            if (!unhandled.isEmpty()) {
+                            if (!unhandled.isEmpty() || inflight.isStalled(System.nanoTime())) {
                                 window.isOver = true;
                             }
                             return window.fit();

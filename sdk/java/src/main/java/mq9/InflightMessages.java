@@ -45,7 +45,7 @@ final class InflightMessages {
 
     final Deque<Message> buffer = new ArrayDeque<>();
     final Map<Long, Lease> leases = new HashMap<>(); // of every message in flight
-    long waitingSinceNs; // when the workers last took a message, or when the buffer was last empty
+    long waitingSinceNs; // when the workers last kept up, or when the buffer was last empty
     boolean isUnbuffered; // since a message that must not wait
     private final int limit;
     volatile int workers; // one more for each run that waits for a subtask in the same mailbox
@@ -177,7 +177,9 @@ final class InflightMessages {
             Lease lease = leases.get(message.msgId());
             if (lease != null && lease.endNs - nowNs > 0) {
                 started.put(message.msgId(), nowNs);
-                waitingSinceNs = nowNs;
+                if (buffer.size() < window()) { // the workers keep up
+                    waitingSinceNs = nowNs;
+                }
                 return message;
             }
             remove(message.msgId());
@@ -185,13 +187,17 @@ final class InflightMessages {
         return null;
     }
 
-    /** Forgets the buffered messages if the workers have been busy for too long. */
+    /** Whether buffered messages wait for workers that have not kept up for too long. */
+    boolean isStalled(long nowNs) {
+        return !buffer.isEmpty() && (nowNs - waitingSinceNs) / NS >= STALLED_S;
+    }
+
+    /** Forgets the buffered messages if they are stalled. */
     List<Returned> stopWaiting(long nowNs) {
-        double waitedS = (nowNs - waitingSinceNs) / NS;
-        if (buffer.isEmpty() || waitedS < STALLED_S) {
+        if (!isStalled(nowNs)) {
             return List.of();
         }
-        slowestS = Math.max(slowestS, waitedS);
+        slowestS = Math.max(slowestS, (nowNs - waitingSinceNs) / NS);
         return clearBuffer();
     }
 
