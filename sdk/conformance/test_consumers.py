@@ -11,7 +11,6 @@ import pytest
 import mq9
 from sdk.conformance.driver import Driver, DriverError
 from tests.client.proxy import Proxy
-from tests.support.real_time import pause_for
 from tests.support.server import ServerProcess
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
@@ -224,16 +223,21 @@ async def test_busy_worker_leaves_messages_to_others(client: Any, box: str, othe
 async def test_work_that_turns_slow_leaves_messages_to_others(
     client: Any, box: str, other: Any
 ) -> None:
-    """K1: the batch that a loop has fetched for fast work returns, and the loop keeps its order."""
+    """K1: a loop returns the batch that it has fetched for fast work, and no attempt counts."""
     await fill(client, box, 150)
     loop = await client.consume(box, **GROUP)
-    msg_ids = [(await loop.next()).msg_id for _ in range(40)]
-    # The loop never stands still for a second, so it would otherwise hold its batch to the end.
-    for _ in range(10):
-        await pause_for(0.4)
-        msg_ids.append((await loop.next()).msg_id)
-    assert msg_ids == list(range(1, 51))
-    assert await returned(other, box, 100) == [(msg_id, 1) for msg_id in range(51, 151)]
+    own = [await loop.next() for _ in range(40)]
+    of_other = []
+    while True:
+        # This wait is the slow work. It is shorter than the second after which any buffer returns.
+        of_other += await other.fetch(box, group_name="g", num_msgs=150, max_wait_s=0.4, hold=True)
+        if len(own) + len(of_other) >= 145:
+            break
+        assert len(own) < 70, "the loop still holds its batch"
+        own.append(await loop.next())
+    msg_ids = [message.msg_id for message in own]
+    assert msg_ids == sorted(msg_ids)
+    assert {message.deliveries for message in own + of_other} == {1}
 
 
 async def test_watch(client: Any, box: str) -> None:

@@ -311,7 +311,7 @@ func (c *Consumer) fetchUntilStopped() {
 	var windowLease time.Duration // above 0 if the last FETCH has probably found the last messages
 	for isFirst := true; !c.isStopping.happened(); {
 		c.lock().Lock()
-		// Other members of the group can have the buffered messages while all workers are busy.
+		// Other members of the group can have the buffered messages if the workers do not keep up.
 		c.unhandled["release"] = append(
 			c.unhandled["release"],
 			c.inflight.stopWaiting(time.Now())...)

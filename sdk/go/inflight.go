@@ -194,7 +194,7 @@ func (f *inflightMessages) next(now time.Time) *Message {
 		f.buffer = f.buffer[1:]
 		if lease := f.leases[message.MsgID]; lease != nil && lease.end.After(now) {
 			f.started[message.MsgID] = now
-			if len(f.buffer) < f.window() { // the workers keep up
+			if len(f.buffer) < 2*f.window() { // the workers keep up
 				f.waitingSince = now
 			}
 			return message

@@ -55,8 +55,8 @@ def test_text_among_json_lines_gets_a_warning(cli: Cli, box: str) -> None:
         return cli.ok("task", "submit-many", box, *options, stdin=text).err
 
     cut_off = '{"order": 1}\n{"order": 2}\n{"order":'
-    assert "line 3 of standard input is submitted as text" in warning(cut_off)
-    assert "line 2 of standard input is submitted as text" in warning("[1]\n\n[2]\n")
+    assert "line 3 of standard input is not a JSON object" in warning(cut_off)
+    assert "(2 of 4)" in warning("[1]\n\n[2]\n[3")
     assert "warning" not in warning(cut_off, "--type", "text")
     assert "warning" not in warning('{"order": 1}\r\n[2]\r\n\r\n')
     assert "warning" not in warning("[urgent] call Ann\n42\n")

@@ -85,16 +85,17 @@ def _json_over_several_lines(text: str) -> int:
 
 
 def _warn_of_mixed_lines(lines: list[str], name: str) -> None:
-    """Name the first line that is text among JSON lines, as the last one of a file that is cut off.
+    """Warn if only some lines are JSON objects or arrays, as in a file that is cut off.
 
     A refusal would break scripts that submit such files on purpose.
     """
     are_json = [_is_object_or_list(line) for line in lines]
     if any(are_json) and not all(are_json):
         output.note(
-            f"warning: line {are_json.index(False) + 1} of {name} is submitted as text, although "
-            f"line {are_json.index(True) + 1} is JSON. With --type json, blank lines are skipped, "
-            "and other text is an error"
+            f"warning: line {are_json.index(False) + 1} of {name} is not a JSON object or array, "
+            f"although line {are_json.index(True) + 1} is. Such lines become tasks too "
+            f"({are_json.count(False)} of {len(lines)}). --type json skips blank lines, and "
+            "refuses invalid JSON"
         )
 
 

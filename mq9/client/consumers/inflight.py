@@ -17,9 +17,12 @@ How much to fetch:
   messages. So slow work is fetched one by one, and fast work in batches.
 - From the first message with a time limit or a rate limit on, the window is one message for each
   worker (time_limits.py).
-- The workers *keep up* when they start a message, and the rest of the buffer fits the window. If
-  they have not done so for STALLED_S, the consumer returns the buffered messages. A start alone is
-  not enough: if the work turns slow, a batch that was fetched for fast work would stay for minutes.
+- The workers *keep up* when they start a message, and the rest of the buffer is less than two
+  windows. If they have not done so for STALLED_S, the consumer returns the buffered messages, at
+  the end of a FETCH that may be waiting. A start alone is not enough: if the work turns slow, a
+  batch that was fetched for fast work would stay for minutes. One window is too strict, because
+  the broker's window shrinks only at a factor of two (window.py). The price of the rule: work that
+  alternates between fast and slow fetches some messages several times.
 - Handled messages do not count, up to PENDING_ACKS_MAX. If that many acknowledgements wait, the
   broker or the program is stuck, and more work would be useless.
 
@@ -210,7 +213,7 @@ class InflightMessages:
                 lease = self._leases.get(message.msg_id)
                 if lease is not None and lease.end_s > now_s:
                     self._started_s[message.msg_id] = now_s
-                    if len(self._buffer) < self.window:
+                    if len(self._buffer) < 2 * self.window:
                         self._waiting_since_s = now_s
                     return message
                 self._remove(message.msg_id)

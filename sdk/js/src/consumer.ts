@@ -276,7 +276,7 @@ export class Consumer implements AsyncIterable<Message> {
     let backoff = new Backoff();
     let windowLeaseMs: number | undefined; // if the last FETCH has probably found the last messages
     while (!this.#isStopping) {
-      // Other members of the group can have the buffered messages while all workers are busy.
+      // Other members of the group can have the buffered messages if the workers do not keep up.
       this.#unhandled.release.push(
         ...this.#inflight.stopWaiting(nowS()),
         ...this.#inflight.clearSurplus(),

@@ -153,7 +153,8 @@ export class InflightMessages {
       const lease = this.#leases.get(message.msgId);
       if (lease && lease.endS > nowS) {
         this.#startedS.set(message.msgId, nowS);
-        if (this.#buffer.length < this.window) this.#waitingSinceS = nowS; // the workers keep up
+        const workersKeepUp = this.#buffer.length < 2 * this.window;
+        if (workersKeepUp) this.#waitingSinceS = nowS;
         return message;
       }
       this.remove(message.msgId);

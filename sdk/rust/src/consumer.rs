@@ -437,7 +437,7 @@ impl Consumer {
         }
     }
 
-    /// Other members of the group can have the buffered messages while all workers are busy.
+    /// Other members of the group can have the buffered messages if the workers do not keep up.
     pub async fn return_waiting(&self) {
         {
             let mut state = self.state();

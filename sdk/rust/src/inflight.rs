@@ -210,7 +210,7 @@ impl InflightMessages {
                 .is_some_and(|lease| lease.end() > now)
             {
                 self.started.insert(message.msg_id, now);
-                let workers_keep_up = self.buffer.len() < self.window();
+                let workers_keep_up = self.buffer.len() < 2 * self.window();
                 if workers_keep_up {
                     self.waiting_since = now;
                 }

@@ -611,7 +611,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             bool isBuffering;
             lock (Gate)
             {
-                // Other members of the group can have the buffered messages while all workers are busy.
+                // Other members of the group can have the buffered messages if the workers do not keep up.
                 GiveUp(Outcome.Release, _inflight.StopWaiting(Clock.Now));
                 (count, isBuffering) = (
                     Math.Min(_inflight.FetchSize(), FetchMessagesMax),

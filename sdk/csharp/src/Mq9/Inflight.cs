@@ -148,7 +148,7 @@ internal sealed class InflightMessages(int limit, int workers)
             if (LeaseOf(message.MsgId)?.End > now)
             {
                 _started[message.MsgId] = now;
-                if (_buffer.Count < Window) // the workers keep up
+                if (_buffer.Count < 2 * Window) // the workers keep up
                 {
                     _waitingSince = now;
                 }

@@ -177,7 +177,7 @@ final class InflightMessages {
             Lease lease = leases.get(message.msgId());
             if (lease != null && lease.endNs - nowNs > 0) {
                 started.put(message.msgId(), nowNs);
-                if (buffer.size() < window()) { // the workers keep up
+                if (buffer.size() < 2 * window()) { // the workers keep up
                     waitingSinceNs = nowNs;
                 }
                 return message;
