@@ -225,12 +225,14 @@ async def test_work_that_turns_slow_leaves_messages_to_others(
 ) -> None:
     """K1: a loop returns the batch that it has fetched for fast work, and no attempt counts."""
     await fill(client, box, 150)
-    loop = await client.consume(box, **GROUP)
+    loop = await client.consume(box, ack_wait_s=600, **GROUP)
     own = [await loop.next() for _ in range(40)]
     of_other = []
     while True:
         # This wait is the slow work. It is shorter than the second after which any buffer returns.
-        of_other += await other.fetch(box, group_name="g", num_msgs=150, max_wait_s=0.4, hold=True)
+        of_other += await other.fetch(
+            box, group_name="g", num_msgs=150, max_wait_s=0.4, hold=True, ack_wait_s=600
+        )
         if len(own) + len(of_other) >= 145:
             break
         assert len(own) < 70, "the loop still holds its batch"

@@ -55,6 +55,7 @@ from mq9.client.runtime import green
 
 SOON_S: Final = 0.25  # a person does not notice this delay, and a fetch takes about 1 % of it
 STALLED_S: Final = 1.0
+KEEP_UP_CHECK_S: Final = 0.01  # Calculating the window at each start would slow a fast loop down.
 DECAY: Final = 0.8  # after a slow message, the window grows again by a quarter with each fast one
 # At most this many messages, plus one window, wait for their acknowledgements.
 PENDING_ACKS_MAX: Final = 2000
@@ -213,7 +214,8 @@ class InflightMessages:
                 lease = self._leases.get(message.msg_id)
                 if lease is not None and lease.end_s > now_s:
                     self._started_s[message.msg_id] = now_s
-                    if len(self._buffer) < 2 * self.window:
+                    is_check_due = now_s - self._waiting_since_s >= KEEP_UP_CHECK_S
+                    if is_check_due and len(self._buffer) < 2 * self.window:
                         self._waiting_since_s = now_s
                     return message
                 self._remove(message.msg_id)
