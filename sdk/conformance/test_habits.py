@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -112,11 +113,13 @@ async def test_csharp_transports(
         start_server(ws_port=0, token="the token"),
         start_server(ws_port=0, tls_verify=True, **own.settings()),
     )
-    trust = {"tls_ca": str(authority.cert), "connect_timeout_s": 20}
+    trust = {"tls_ca": str(authority.cert)}
     tls = {**trust, "tls_cert": str(agent.cert), "tls_key": str(agent.key)}
     payload = os.urandom(300_000)  # more than one WebSocket message of the server
     with closing(Driver("csharp", csharp)) as driver:
         driver.attach()
+        # This driver is new, so .NET compiles each transport during its first connection.
+        connect = partial(driver.connect, connect_timeout_s=15, timeout_s=15)
         accepted: list[tuple[Any, dict[str, Any]]] = [
             (plain.websocket_url, {"token": "the token"}),
             (plain.url.replace("://", "://the%20token@"), {}),
@@ -124,7 +127,7 @@ async def test_csharp_transports(
             (secure.websocket_url, tls),
         ]
         for url, options in accepted:
-            client = await driver.connect(url, **options)
+            client = await connect(url, **options)
             box = (await client.mailbox_create()).address
             await client.send(box, payload)
             assert (await client.receive(box)).payload == payload
@@ -143,5 +146,5 @@ async def test_csharp_transports(
         ]
         for url, options, error in rejected:
             with pytest.raises(DriverError, match=error):
-                await driver.connect(url, **options)
+                await connect(url, **options)
         await driver.close_clients()
