@@ -94,15 +94,16 @@ def test_sync_client_raises_the_same_errors(sync: mq9.SyncClient) -> None:
 
 
 def test_sync_client_thread_ends_on_close(shared_server: ServerProcess) -> None:
-    before = threading.active_count()
+    # A count would not do: threads that earlier tests left in this process can end at any time.
+    before = set(threading.enumerate())
     client = mq9.connect_sync(shared_server.url)
-    assert threading.active_count() == before + 1
+    assert len(set(threading.enumerate()) - before) == 1
     client.close()
     client.close()
     assert client.is_closed
-    assert threading.active_count() == before
+    assert set(threading.enumerate()) <= before
     with pytest.raises(mq9.RequestError, match="closed"):
         client.mailbox_create()
     with pytest.raises(mq9.UnavailableError):
         mq9.connect_sync("nats://127.0.0.1:1")
-    assert threading.active_count() == before
+    assert set(threading.enumerate()) <= before
