@@ -139,6 +139,11 @@ def test_trimmed_store_deletes_on_a_disk_without_a_free_byte(queue):
 def test_crash_between_any_steps_of_trimming_loses_nothing(queue, tmp_path):
     """A recovery returns to the checkpoint, so it needs pages that the file lists as free."""
     for number in range(8):
+        if number == 4:
+            # The later crashes must find holes. Pages become free with a checkpoint, which runs on
+            # a thread, and only an operator's request waits for one.
+            queue.trim()
+            assert queue.mebibytes < 38
         queue.delete(37)
         queue.put(3)
         queue.store.trimmer.trim_to(0)
@@ -149,7 +154,6 @@ def test_crash_between_any_steps_of_trimming_loses_nothing(queue, tmp_path):
         with closing(LmdbStore(tmp_path / "crashed")) as recovered:
             assert rows_of(recovered) == queue.rows
         shutil.rmtree(tmp_path / "crashed")
-    assert queue.mebibytes < 38
 
 
 def test_pages_of_a_running_backup_stay(queue):
