@@ -114,7 +114,7 @@ check-changed: lint types $(DEV_SLOW) ## run lint and type checks, and the tests
 	$(PYTEST) $(PARALLEL) -m "not (tidy or $(NOT_IN_CHECKS))" --timeout 600 --changed-since $(BASE) $(ARGS)
 	$(PYTEST) $(PARALLEL) $(STALLED) --edited-since $(BASE) $(ARGS)
 
-stalls: $(DEV_SLOW) ## run the fast and slow tests while their event loops stall at random; SEED=7 repeats a run
+stalls: $(DEV_SLOW) ## run the fast and slow tests while their event loops and new threads stall at random; SEED=7 repeats a run
 	$(PYTEST) $(PARALLEL) $(STALLED) $(ARGS)
 
 newest: ## check the adapters with the newest frameworks that the extras permit, in a new .venv-newest

@@ -12,7 +12,7 @@ from tests.checks.pytest_runs import run
 
 pytestmark = pytest.mark.slow
 
-NEEDS_LUCK = """
+NEEDS_QUICK_LOOP = """
 import asyncio
 
 def test_lucky():
@@ -22,10 +22,22 @@ def test_lucky():
                 await asyncio.sleep(0)
     asyncio.run(main())
 """
+NEEDS_QUICK_THREADS = """
+import threading
+
+def test_lucky():
+    for _ in range(200):
+        thread = threading.Thread()
+        thread.start()
+        thread.join(0.015)
+        if thread.is_alive():
+            raise TimeoutError
+"""
 
 
-def test_failure_names_the_seed(tmp_path: Path) -> None:
-    done = run(tmp_path, NEEDS_LUCK, "-p", "tests.support.stalls", "--stalls=7")
+@pytest.mark.parametrize("tests", [NEEDS_QUICK_LOOP, NEEDS_QUICK_THREADS], ids=["loop", "threads"])
+def test_failure_names_the_seed(tmp_path: Path, tests: str) -> None:
+    done = run(tmp_path, tests, "-p", "tests.support.stalls", "--stalls=7")
     assert "TimeoutError" in done.stdout
     assert "REPEAT pytest --stalls 7 -m '' test_all.py::test_lucky\n" in done.stdout
 
