@@ -1,4 +1,4 @@
-# A test that needs luck fails rarely, and only on a busy machine. Stalls of its event loop provoke this.
+# A test that needs luck fails rarely, and only on a busy machine. Stalls provoke this.
 name: Stalls
 
 on:

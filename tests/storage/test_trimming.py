@@ -140,8 +140,8 @@ def test_crash_between_any_steps_of_trimming_loses_nothing(queue, tmp_path):
     """A recovery returns to the checkpoint, so it needs pages that the file lists as free."""
     for number in range(8):
         if number == 4:
-            # The later crashes must find holes. Pages become free with a checkpoint, which runs on
-            # a thread, and only an operator's request waits for one.
+            # Deleted pages become free only with a checkpoint, which runs on a thread. A request
+            # waits for one; `trim_to` does not.
             queue.trim()
             assert queue.mebibytes < 38
         queue.delete(37)

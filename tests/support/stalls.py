@@ -3,9 +3,10 @@
 A test that assumes that its loop is faster than a timer, a thread or a server fails only on a busy
 machine, and rarely. This plugin provokes such a schedule: it blocks the main thread before each
 iteration of its loop, so that other threads and processes overtake the test. The opposite
-assumption is that a background thread ends in time, so each new thread also starts late.
+assumption is that a background thread ends in time, so the test's new threads also start late.
 
 The seed and the id of a test decide its stalls, so a test gets the same ones when it runs alone.
+Threads that start together may exchange theirs.
 """
 
 from __future__ import annotations
