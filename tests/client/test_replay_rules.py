@@ -671,7 +671,10 @@ async def test_other_winner_in_a_branch_is_no_other_item(first_of, make_api):
             await task.step("quote", Bank().pay, make_api(), hotel)
             if hotel != fastest:
                 await has_winner.wait()
-                await asyncio.to_thread(str)
+                # The race sees its winner first. A thread could end lockstep here, and the token
+                # would then pause the task before the gate.
+                for _ in range(3):
+                    await asyncio.sleep(0)
             has_winner.set()
             return hotel
 
