@@ -22,7 +22,7 @@ from mq9.client.replay.machine import Replay
 from mq9.testing import After, ScriptError, simulate
 from mq9.testing.simulation import Simulation
 from sdk.conformance.stepping import DAY_S, until
-from tests.support.real_time import block_for
+from tests.support.real_time import block_for, pause_for
 
 pytestmark = pytest.mark.anyio
 
@@ -674,7 +674,7 @@ async def test_other_winner_in_a_branch_is_no_other_item(first_of, make_api):
                 # The race sees its winner first. A thread could end lockstep here, and the token
                 # would then pause the task before the gate.
                 for _ in range(3):
-                    await asyncio.sleep(0)
+                    await pause_for(0)
             has_winner.set()
             return hotel
 
