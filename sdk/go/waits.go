@@ -43,6 +43,7 @@ type branchWait struct {
 
 	order int
 	start time.Time
+	ctx   context.Context // of the branch
 	end   context.CancelCauseFunc
 }
 
@@ -105,6 +106,16 @@ func (w *runWaits) onlyWaits() bool {
 	for wait := range w.waits {
 		if !wait.isForBranches && !wait.isTimer {
 			return w.isDurable.Load() && w.workCount == 0
+		}
+	}
+	return false
+}
+
+// hasCanceledWait reports whether a branch is about to leave its wait. The caller holds the lock.
+func (w *runWaits) hasCanceledWait() bool {
+	for wait := range w.waits {
+		if wait.ctx.Err() != nil {
+			return true
 		}
 	}
 	return false
@@ -178,7 +189,7 @@ func (w *runWaits) wait(
 	waiting, end := context.WithCancelCause(ctx)
 	defer end(nil)
 	defer context.AfterFunc(w.ctx, func() { end(context.Cause(w.ctx)) })()
-	wait.end = end
+	wait.ctx, wait.end = ctx, end
 	_, wait.hasDeadline = ctx.Deadline()
 	if err := w.add(wait); err != nil {
 		return err
@@ -253,7 +264,7 @@ func (w *runWaits) onSettled(newsCount int, since time.Time) {
 		return
 	}
 	rest, isBusy := w.patience(hasQuestion, time.Since(since))
-	then := func() { w.unlessNews(newsCount, w.beginEnd) }
+	then := func() { w.unlessNews(newsCount, w.endUnlessCanceled) }
 	if isBusy {
 		then = func() { w.onSettled(newsCount, since) }
 	}
@@ -275,6 +286,14 @@ func (w *runWaits) inOrder() []*branchWait {
 		maps.Keys(w.waits),
 		func(one, other *branchWait) int { return one.order - other.order },
 	)
+}
+
+// endUnlessCanceled keeps the run for a branch that has not noticed its cancellation yet. The broker
+// would get its wait, but not the timer that has ended it. Leaving the wait starts a new pause.
+func (w *runWaits) endUnlessCanceled() {
+	if !w.hasCanceledWait() {
+		w.beginEnd()
+	}
 }
 
 func (w *runWaits) beginEnd() {

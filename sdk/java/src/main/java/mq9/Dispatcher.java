@@ -334,7 +334,10 @@ final class Dispatcher {
                                         opened.raceSize > 0
                                                 || opened.branch.join == Branches.Join.WAITING)
                         .count();
-        if (open.size() > waits.size() + passiveCount) {
+        // A canceled call still has its wait until its thread notices the interrupt. The broker
+        // would get that wait, but not the timer that has ended it.
+        boolean hasCanceledCall = open.values().stream().anyMatch(opened -> opened.isCanceled);
+        if (hasCanceledCall || open.size() > waits.size() + passiveCount) {
             return Activity.REPLAYING;
         }
         long waitCount = waits.stream().filter(wait -> !wait.isTimer).count();

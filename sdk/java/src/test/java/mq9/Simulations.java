@@ -9,6 +9,8 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.FutureTask;
+import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
 
 /** Steps as Java programs write them, in a {@link Simulation}. {@link Habits} runs these tests. */
@@ -29,6 +31,7 @@ final class Simulations {
         cancellation();
         lateAnswers();
         lateSignals();
+        timeoutOfASlowThread();
         reportOfRepeats();
         errorReachesTheCallerByDefault();
         errorUsesTheAttemptsOfItsStep();
@@ -89,6 +92,45 @@ final class Simulations {
         simulation.signal("paid", new Simulation.After(Duration.ofHours(60), 20));
         checkEqual(2, simulation.run("go").result(Integer.class));
         checkEqual(2L, simulation.runWithCrashes("go").elapsed().toDays());
+    }
+
+    /** Notices an interrupt late, as a thread on a busy machine does. */
+    private static final class SlowThread extends Thread {
+        SlowThread(Runnable code) {
+            super(code);
+        }
+
+        @Override
+        public void interrupt() {
+            if (currentThread() == this) {
+                super.interrupt();
+            } else {
+                CompletableFuture.delayedExecutor(200, TimeUnit.MILLISECONDS)
+                        .execute(super::interrupt);
+            }
+        }
+    }
+
+    private static void timeoutOfASlowThread() {
+        Simulation simulation =
+                new Simulation(
+                        task -> {
+                            FutureTask<String> seat = new FutureTask<>(() -> seatInADay(task));
+                            new SlowThread(seat).start();
+                            return seat.get();
+                        });
+        simulation.signal("seat", new Simulation.After(DAY.multipliedBy(3), "7A"));
+        Simulation.Outcome outcome = simulation.run("go");
+        checkEqual("none", outcome.result(String.class));
+        checkEqual(1L, outcome.elapsed().plusHours(12).toDays());
+    }
+
+    private static String seatInADay(RunningTask task) {
+        try {
+            return task.timeout("limit", DAY, () -> task.waitFor("seat", String.class));
+        } catch (TimeoutExpiredException late) {
+            return "none";
+        }
     }
 
     private static void reportOfRepeats() {
