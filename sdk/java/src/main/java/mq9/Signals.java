@@ -128,6 +128,7 @@ final class Signals {
     private long await(OpenCall opened, Type type, Long timeoutMs) {
         readAll();
         while (true) {
+            opened.throwIfCanceled(); // a wake-up can have consumed the interrupt
             Row begun = opened.lastRow();
             Wait wait = new Wait();
             wait.signal = opened.call.name;
