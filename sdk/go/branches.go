@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -84,6 +85,7 @@ type contest struct {
 	runners []*runner
 	ends    chan int
 	running sync.WaitGroup
+	hasEnd  atomic.Bool // `ends` cannot show this, because a waiting receiver gets it directly
 }
 
 type runner struct {
@@ -107,6 +109,7 @@ func (r *contest) start(ctx context.Context, function func(context.Context) erro
 		defer r.running.Done()
 		defer func() { each.panic = recover(); r.ends <- index }()
 		defer r.call.run.enterForm(ctx, roleItem)()
+		defer r.hasEnd.Store(true)
 		each.err = function(ctx)
 	}()
 }
@@ -116,7 +119,7 @@ func (r *contest) decide() (winner int, err error) {
 	value, err := call.perform(func() error {
 		err := call.run.waits.wait(
 			context.Background(),
-			&branchWait{isForBranches: true},
+			&branchWait{isForBranches: true, hasOutcome: r.hasEnd.Load},
 			func(ctx context.Context) error {
 				select {
 				case winner = <-r.ends:

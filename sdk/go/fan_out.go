@@ -236,7 +236,12 @@ func (f *fanOut) record(call *durableCall) error {
 		positions, err = f.choose(ctx)
 		return err
 	}
-	err := f.run.waits.wait(call.ctx, &branchWait{isForBranches: true}, choose)
+	wait := &branchWait{isForBranches: true, hasOutcome: func() bool {
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		return f.canChoose()
+	}}
+	err := f.run.waits.wait(call.ctx, wait, choose)
 	if stop := (*fanOutStop)(nil); errors.As(err, &stop) {
 		added := call.newRow(kindFailure, rowValue{Item: []byte(strconv.Itoa(stop.position))})
 		added.Error, call.err, stop.call = stop.Error(), stop, call
@@ -248,6 +253,9 @@ func (f *fanOut) record(call *durableCall) error {
 	return call.endDecision(positions)
 }
 
+// canChoose needs the lock.
+func (f *fanOut) canChoose() bool { return len(f.ended) > 0 || f.hasLeft }
+
 func (f *fanOut) choose(ctx context.Context) (positions []int, err error) {
 	failed, failure, hasLeft := noItem, error(nil), false
 	err = f.until(ctx, func() bool {
@@ -255,7 +263,7 @@ func (f *fanOut) choose(ctx context.Context) (positions []int, err error) {
 		if index := slices.IndexFunc(positions, f.hasFailed); index >= 0 {
 			failed, failure = positions[index], f.items[positions[index]].err
 		}
-		return len(positions) > 0 || hasLeft
+		return f.canChoose()
 	})
 	if err = orDefault(err, causeOfEnd(failure)); err != nil || failed == noItem && !hasLeft {
 		return positions, err

@@ -41,6 +41,9 @@ type branchWait struct {
 	isTimer       bool // of a timeout: it ends no run, because the code beside it may still work
 	hasDeadline   bool // its context has one, which cannot fire in a suspended task
 
+	// hasOutcome belongs to a wait for branches: one has ended. It runs with the lock of the waits.
+	hasOutcome func() bool
+
 	order int
 	start time.Time
 	ctx   context.Context // of the branch
@@ -111,10 +114,10 @@ func (w *runWaits) onlyWaits() bool {
 	return false
 }
 
-// hasCanceledWait reports whether a branch is about to leave its wait. The caller holds the lock.
-func (w *runWaits) hasCanceledWait() bool {
+// hasLeavingBranch reports whether a branch is about to leave its wait. The caller holds the lock.
+func (w *runWaits) hasLeavingBranch() bool {
 	for wait := range w.waits {
-		if wait.ctx.Err() != nil {
+		if wait.ctx.Err() != nil || wait.hasOutcome != nil && wait.hasOutcome() {
 			return true
 		}
 	}
@@ -264,7 +267,7 @@ func (w *runWaits) onSettled(newsCount int, since time.Time) {
 		return
 	}
 	rest, isBusy := w.patience(hasQuestion, time.Since(since))
-	then := func() { w.unlessNews(newsCount, w.endUnlessCanceled) }
+	then := func() { w.unlessNews(newsCount, w.endUnlessLeaving) }
 	if isBusy {
 		then = func() { w.onSettled(newsCount, since) }
 	}
@@ -288,10 +291,11 @@ func (w *runWaits) inOrder() []*branchWait {
 	)
 }
 
-// endUnlessCanceled keeps the run for a branch that has not noticed its cancellation yet. The broker
-// would get its wait, but not the timer that has ended it. Leaving the wait starts a new pause.
-func (w *runWaits) endUnlessCanceled() {
-	if !w.hasCanceledWait() {
+// endUnlessLeaving keeps the run for a branch that has not noticed the end of its wait yet. The
+// broker would get the waits of the losers, but not that of the timer or branch that has won, so
+// the task would continue too late. Leaving the wait starts a new pause.
+func (w *runWaits) endUnlessLeaving() {
+	if !w.hasLeavingBranch() {
 		w.beginEnd()
 	}
 }

@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-func TestRunOutlastsACanceledWait(t *testing.T) {
-	var children []string
+// hurriedWaits belong to a run that does not linger. The list gets the children of its waits.
+func hurriedWaits(children *[]string) *runWaits {
 	waits := &runWaits{
 		ctx:         context.Background(),
 		waits:       map[*branchWait]struct{}{},
@@ -17,23 +17,32 @@ func TestRunOutlastsACanceledWait(t *testing.T) {
 		onSuspended: func() {},
 		handOver: func(given []*branchWait, _ bool) error {
 			for _, wait := range given {
-				children = append(children, wait.child)
+				*children = append(*children, wait.child)
 			}
 			return nil
 		},
 	}
 	waits.becomeDurable()
+	return waits
+}
+
+func TestRunOutlastsAWaitThatHasEnded(t *testing.T) {
 	expired, cancel := context.WithCancel(context.Background())
 	cancel()
-	noticeLate := func(ctx context.Context) error {
+	noticeLate := func(context.Context) error {
 		time.Sleep(5 * settleTime) // as a goroutine on a busy machine
-		return ctx.Err()
+		return nil
 	}
-
-	err := waits.work(func() error {
-		canceled := waits.wait(expired, &branchWait{child: "late"}, noticeLate)
-		expectEqual(t, canceled, context.Canceled)
-		return waits.wait(context.Background(), &branchWait{child: "fallback"}, untilEnd)
-	})
-	expectEqual(t, []any{err, children}, []any{ErrSuspended, []string{"fallback"}})
+	for ctx, ended := range map[context.Context]*branchWait{
+		expired:              {child: "canceled"},
+		context.Background(): {child: "decided", hasOutcome: func() bool { return true }},
+	} {
+		var children []string
+		waits := hurriedWaits(&children)
+		err := waits.work(func() error {
+			expectEqual(t, waits.wait(ctx, ended, noticeLate), nil)
+			return waits.wait(context.Background(), &branchWait{child: "next"}, untilEnd)
+		})
+		expectEqual(t, []any{err, children}, []any{ErrSuspended, []string{"next"}})
+	}
 }
