@@ -182,7 +182,7 @@ func (r *taskRun) halt() (err error) {
 	if r.locked(func() { err = r.aborted }); err != nil {
 		return err
 	}
-	return r.waits.wait(context.Background(), &branchWait{}, untilEnd)
+	return r.waits.wait(context.Background(), &branchWait{isHalt: true}, untilEnd)
 }
 
 // abort fails the attempt, also if the function ignores the error.

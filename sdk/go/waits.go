@@ -39,9 +39,10 @@ type branchWait struct {
 	question      *askedQuestion
 	isForBranches bool // the broker cannot end it
 	isTimer       bool // of a timeout: it ends no run, because the code beside it may still work
+	isHalt        bool // the run pauses or is released, and so gives the broker no waits
 	hasDeadline   bool // its context has one, which cannot fire in a suspended task
 
-	// hasOutcome belongs to a wait for branches: one has ended. It runs with the lock of the waits.
+	// hasOutcome reports whether a wait for branches can decide. The lock of the waits is held.
 	hasOutcome func() bool
 
 	order int
@@ -295,7 +296,9 @@ func (w *runWaits) inOrder() []*branchWait {
 // broker would get the waits of the losers, but not that of the timer or branch that has won, so
 // the task would continue too late. Leaving the wait starts a new pause.
 func (w *runWaits) endUnlessLeaving() {
-	if !w.hasLeavingBranch() {
+	// A step can halt behind its gate, and then keeps a stopping fan-out from leaving its wait.
+	isHalted := slices.ContainsFunc(w.inOrder(), func(wait *branchWait) bool { return wait.isHalt })
+	if isHalted || !w.hasLeavingBranch() {
 		w.beginEnd()
 	}
 }

@@ -46,3 +46,14 @@ func TestRunOutlastsAWaitThatHasEnded(t *testing.T) {
 		expectEqual(t, []any{err, children}, []any{ErrSuspended, []string{"next"}})
 	}
 }
+
+func TestHaltedRunEndsBesideAStoppingFanOut(t *testing.T) {
+	waits := hurriedWaits(new([]string))
+	ctx, cancel := context.WithTimeout(context.Background(), fanOutStopMax/2)
+	defer cancel()
+	stopping := &branchWait{isForBranches: true, hasOutcome: func() bool { return true }}
+	stopping.ctx, stopping.end = ctx, func(error) {}
+	expectEqual(t, waits.add(stopping), nil)
+	err := waits.work(func() error { return waits.wait(ctx, &branchWait{isHalt: true}, untilEnd) })
+	expectEqual(t, err, ErrSuspended)
+}
