@@ -39,7 +39,7 @@ type branchWait struct {
 	question      *askedQuestion
 	isForBranches bool // the broker cannot end it
 	isTimer       bool // of a timeout: it ends no run, because the code beside it may still work
-	isHalt        bool // the run pauses or is released, and so gives the broker no waits
+	isHalt        bool // the run pauses, is released or is dry, so the broker gets no waits
 	hasDeadline   bool // its context has one, which cannot fire in a suspended task
 
 	// hasOutcome reports whether a wait for branches can decide. The lock of the waits is held.

@@ -51,9 +51,10 @@ func TestHaltedRunEndsBesideAStoppingFanOut(t *testing.T) {
 	waits := hurriedWaits(new([]string))
 	ctx, cancel := context.WithTimeout(context.Background(), fanOutStopMax/2)
 	defer cancel()
+	waits.ctx = ctx
 	stopping := &branchWait{isForBranches: true, hasOutcome: func() bool { return true }}
 	stopping.ctx, stopping.end = ctx, func(error) {}
 	expectEqual(t, waits.add(stopping), nil)
-	err := waits.work(func() error { return waits.wait(ctx, &branchWait{isHalt: true}, untilEnd) })
+	err := waits.work((&taskRun{waits: waits}).halt)
 	expectEqual(t, err, ErrSuspended)
 }
