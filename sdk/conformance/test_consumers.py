@@ -121,8 +121,10 @@ async def test_long_interruption(proxy: Proxy, sdk: Driver, client: Any, box: st
         pass
     proxy.refuse()
     proxy.cut()
-    for _ in range(3):  # each call lasts nearly as long as a FETCH
-        with pytest.raises(DriverError, match="UnavailableError"):
+    # Each call lasts nearly as long as a FETCH. The first can be sent before the client notices
+    # the cut, and then lacks only its reply.
+    for expected in ("UnavailableError|RequestTimeout", "UnavailableError", "UnavailableError"):
+        with pytest.raises(DriverError, match=expected):
             await behind.mailbox_info(box)
     await proxy.listen()
     await client.send(box, "after")
