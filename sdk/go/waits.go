@@ -118,7 +118,19 @@ func (w *runWaits) onlyWaits() bool {
 // hasLeavingBranch reports whether a branch is about to leave its wait. The caller holds the lock.
 func (w *runWaits) hasLeavingBranch() bool {
 	for wait := range w.waits {
-		if wait.ctx.Err() != nil || wait.hasOutcome != nil && wait.hasOutcome() {
+		isCanceled := wait.ctx.Err() != nil
+		isDecided := wait.hasOutcome != nil && wait.hasOutcome()
+		if isCanceled || isDecided {
+			return true
+		}
+	}
+	return false
+}
+
+// hasHaltedBranch reports whether a branch may do nothing more. The caller holds the lock.
+func (w *runWaits) hasHaltedBranch() bool {
+	for wait := range w.waits {
+		if wait.isHalt {
 			return true
 		}
 	}
@@ -297,8 +309,7 @@ func (w *runWaits) inOrder() []*branchWait {
 // the task would continue too late. Leaving the wait starts a new pause.
 func (w *runWaits) endUnlessLeaving() {
 	// A step can halt behind its gate, and then keeps a stopping fan-out from leaving its wait.
-	isHalted := slices.ContainsFunc(w.inOrder(), func(wait *branchWait) bool { return wait.isHalt })
-	if isHalted || !w.hasLeavingBranch() {
+	if w.hasHaltedBranch() || !w.hasLeavingBranch() {
 		w.beginEnd()
 	}
 }
