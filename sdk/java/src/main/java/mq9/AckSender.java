@@ -56,19 +56,17 @@ final class AckSender {
     void onHandled(Message message) {
         Connection connection = consumer.client.connection;
         String outcome =
-                consumer.keeper.locked(
-                        () -> {
-                            long now = System.nanoTime();
-                            String subject =
-                                    consumer.inflight.report(
-                                            message, connection.generation.get(), now);
-                            if (subject.isEmpty()
-                                    ? consumer.inflight.onHandled(message, now)
-                                    : consumer.inflight.reportedCount() >= REPORTED_MAX) {
-                                wake();
-                            }
-                            return subject;
-                        });
+                consumer.keeper.locked(() -> {
+                    long now = System.nanoTime();
+                    String subject =
+                            consumer.inflight.report(message, connection.generation.get(), now);
+                    if (subject.isEmpty()
+                            ? consumer.inflight.onHandled(message, now)
+                            : consumer.inflight.reportedCount() >= REPORTED_MAX) {
+                        wake();
+                    }
+                    return subject;
+                });
         if (!outcome.isEmpty()) {
             connection.publish(
                     outcome, null,
@@ -148,11 +146,10 @@ final class AckSender {
                 throw failure;
             }
         } finally {
-            consumer.keeper.locked(
-                    () -> {
-                        messages.keySet().forEach(consumer.inflight::repeat);
-                        return null;
-                    });
+            consumer.keeper.locked(() -> {
+                messages.keySet().forEach(consumer.inflight::repeat);
+                return null;
+            });
         }
     }
 
@@ -162,17 +159,14 @@ final class AckSender {
      */
     private List<Long> knownIds(Map<Long, Lease> messages) {
         int generation = consumer.client.connection.generation.get();
-        return consumer.keeper.locked(
-                () ->
-                        messages.entrySet().stream()
-                                .filter(
-                                        each ->
-                                                each.getValue().generation == generation
-                                                        && consumer.inflight.leases.get(
-                                                                        each.getKey())
-                                                                == each.getValue())
-                                .map(Map.Entry::getKey)
-                                .toList());
+        return consumer.keeper.locked(() ->
+                messages.entrySet().stream()
+                        .filter(each ->
+                                each.getValue().generation == generation
+                                        && consumer.inflight.leases.get(each.getKey())
+                                                == each.getValue())
+                        .map(Map.Entry::getKey)
+                        .toList());
     }
 
     /**
@@ -182,12 +176,11 @@ final class AckSender {
     private boolean sendBatch(Commands client) {
         confirm(client);
         Map<Lease, List<Message>> batches =
-                consumer.keeper.locked(
-                        () -> {
-                            Map<Lease, List<Message>> repeated = new HashMap<>(unanswered);
-                            unanswered.clear();
-                            return repeated.isEmpty() ? consumer.inflight.pendingAcks() : repeated;
-                        });
+                consumer.keeper.locked(() -> {
+                    Map<Lease, List<Message>> repeated = new HashMap<>(unanswered);
+                    unanswered.clear();
+                    return repeated.isEmpty() ? consumer.inflight.pendingAcks() : repeated;
+                });
         AtomicReference<Mq9Exception> failure = new AtomicReference<>();
         Parallel.each(
                 client.connection.executor,
@@ -218,16 +211,13 @@ final class AckSender {
                 messages.forEach(message -> acknowledge(client, lease, List.of(message)));
                 return;
             }
-            consumer.keeper.locked(
-                    () -> {
-                        if (hasOtherLease(ids.get(0), lease)) {
-                            return false;
-                        }
-                        consumer.inflight.onAckRejected(
-                                messages.get(0), !waiters.containsKey(ids.get(0)));
-                        return waiter(ids.get(0)).complete(false)
-                                && waiters.remove(ids.get(0)) != null;
-                    });
+            consumer.keeper.locked(() -> {
+                if (hasOtherLease(ids.get(0), lease)) {
+                    return false;
+                }
+                consumer.inflight.onAckRejected(messages.get(0), !waiters.containsKey(ids.get(0)));
+                return waiter(ids.get(0)).complete(false) && waiters.remove(ids.get(0)) != null;
+            });
             return;
         } catch (Mq9Exception failure) {
             if (failure.isRetryable()) {
@@ -237,11 +227,8 @@ final class AckSender {
             rejection = failure;
         }
         Mq9Exception reason = rejection;
-        consumer.keeper.locked(
-                () ->
-                        settle(
-                                ids.stream().filter(id -> !hasOtherLease(id, lease)).toList(),
-                                reason));
+        consumer.keeper.locked(() ->
+                settle(ids.stream().filter(id -> !hasOtherLease(id, lease)).toList(), reason));
     }
 
     /**
@@ -254,18 +241,17 @@ final class AckSender {
 
     /** The broker has acknowledged the messages, or finally rejected that. */
     private Void settle(List<Long> ids, Mq9Exception rejection) {
-        return consumer.keeper.locked(
-                () -> {
-                    for (long id : ids) {
-                        consumer.inflight.onAcknowledged(id);
-                        CompletableFuture<Boolean> waiter = waiters.remove(id);
-                        if (waiter != null && rejection == null) {
-                            waiter.complete(true);
-                        } else if (waiter != null) {
-                            waiter.completeExceptionally(rejection);
-                        }
-                    }
-                    return null;
-                });
+        return consumer.keeper.locked(() -> {
+            for (long id : ids) {
+                consumer.inflight.onAcknowledged(id);
+                CompletableFuture<Boolean> waiter = waiters.remove(id);
+                if (waiter != null && rejection == null) {
+                    waiter.complete(true);
+                } else if (waiter != null) {
+                    waiter.completeExceptionally(rejection);
+                }
+            }
+            return null;
+        });
     }
 }

@@ -153,10 +153,9 @@ public final class Agent implements AutoCloseable {
         String pattern =
                 name.endsWith("*") ? name + "*" : name; // a star at the end stands for any text
         return client.call("AGENT.DISCOVER", Map.of("name", pattern)).list("agents").stream()
-                .anyMatch(
-                        agent ->
-                                agent.number("revision") == 1
-                                        && instance.equals(agent.map().get("instance")));
+                .anyMatch(agent ->
+                        agent.number("revision") == 1
+                                && instance.equals(agent.map().get("instance")));
     }
 
     /**

@@ -77,10 +77,8 @@ final class Arguments {
                 && members.size() <= countMax
                 && members.keySet().stream()
                         .allMatch(key -> FIELD_NAME.matcher((String) key).matches())) {
-            members.forEach(
-                    (key, item) ->
-                            fields.add(
-                                    new Argument(owner.path + "." + key, item, owner.depth + 1)));
+            members.forEach((key, item) ->
+                    fields.add(new Argument(owner.path + "." + key, item, owner.depth + 1)));
         }
         return fields;
     }

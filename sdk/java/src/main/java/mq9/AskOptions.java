@@ -73,12 +73,11 @@ public final class AskOptions extends Options<AskOptions> {
     /** A copy with the type that the function expects. */
     AskOptions expecting(Type type) {
         AskOptions copy = new AskOptions();
-        TYPES.forEach(
-                (name, classes) -> {
-                    if (classes.contains(type) && !fields.containsKey("choices")) {
-                        copy.type(name);
-                    }
-                });
+        TYPES.forEach((name, classes) -> {
+            if (classes.contains(type) && !fields.containsKey("choices")) {
+                copy.type(name);
+            }
+        });
         copy.fields.putAll(fields);
         copy.isExact = isExact;
         return copy.name(name);

@@ -91,10 +91,9 @@ final class Asking {
     private static boolean continuesWithout(Replay replay, Recorded asked) {
         return replay.isBehind()
                 && replay.journal.records.stream()
-                        .noneMatch(
-                                each ->
-                                        each.began.id > asked.began.id
-                                                && each.input().equals(asked.input()));
+                        .noneMatch(each ->
+                                each.began.id > asked.began.id
+                                        && each.input().equals(asked.input()));
     }
 
     private Call newCall() {

@@ -110,11 +110,10 @@ final class Block {
 
     /** No further step starts, except in this inner block, which can be null. */
     void closeGate(Block except) {
-        gate.change(
-                () -> {
-                    isClosed = true;
-                    exempt = except;
-                });
+        gate.change(() -> {
+            isClosed = true;
+            exempt = except;
+        });
     }
 
     void openGate() {

@@ -204,12 +204,11 @@ final class Branches {
     private Map<Thread, Branch> outsideCalls() {
         others.keySet().removeIf(thread -> !thread.isAlive());
         Map<Thread, Branch> outside = new HashMap<>();
-        others.forEach(
-                (thread, branch) -> {
-                    if (branch.isOutsideCalls()) {
-                        outside.put(thread, branch);
-                    }
-                });
+        others.forEach((thread, branch) -> {
+            if (branch.isOutsideCalls()) {
+                outside.put(thread, branch);
+            }
+        });
         if (main.isOutsideCalls()) {
             outside.put(function.thread(), main);
         }
@@ -223,21 +222,20 @@ final class Branches {
         }
         long nowNs = System.nanoTime();
         Map<Thread, Branch> outside = outsideCalls();
-        outside.forEach(
-                (thread, branch) -> {
-                    Thread.State state = thread.getState();
-                    boolean isRunning =
-                            branch.join == Join.WOKEN
-                                    || state == Thread.State.RUNNABLE
-                                    || state == Thread.State.BLOCKED;
-                    if (!isRunning || branch.runningSinceNs == 0) {
-                        branch.runningSinceNs = isRunning ? nowNs : 0;
-                    }
-                    long startNs = branch.isForeign ? branch.sinceNs : branch.runningSinceNs;
-                    if (isRunning && nowNs - startNs < REACTION_NS) {
-                        activeNs = nowNs;
-                    }
-                });
+        outside.forEach((thread, branch) -> {
+            Thread.State state = thread.getState();
+            boolean isRunning =
+                    branch.join == Join.WOKEN
+                            || state == Thread.State.RUNNABLE
+                            || state == Thread.State.BLOCKED;
+            if (!isRunning || branch.runningSinceNs == 0) {
+                branch.runningSinceNs = isRunning ? nowNs : 0;
+            }
+            long startNs = branch.isForeign ? branch.sinceNs : branch.runningSinceNs;
+            if (isRunning && nowNs - startNs < REACTION_NS) {
+                activeNs = nowNs;
+            }
+        });
         return !outside.isEmpty() && nowNs - activeNs < WAKE_NS;
     }
 

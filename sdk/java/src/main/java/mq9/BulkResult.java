@@ -34,12 +34,11 @@ public record BulkResult(long total, long done, long failed, List<Failure> failu
     static BulkResult from(String idPrefix, Fields reply) {
         List<Failure> failures =
                 reply.list("failures").stream()
-                        .map(
-                                each ->
-                                        new Failure(
-                                                idPrefix + each.text("task"),
-                                                each.text("code"),
-                                                each.text("error")))
+                        .map(each ->
+                                new Failure(
+                                        idPrefix + each.text("task"),
+                                        each.text("code"),
+                                        each.text("error")))
                         .toList();
         BulkResult result =
                 new BulkResult(

@@ -182,16 +182,14 @@ final class Cleanup implements Waits.Ending {
     }
 
     private List<String> missing() {
-        return collecting.dispatcher.with(
-                replay ->
-                        replay.journal.records.stream()
-                                .filter(
-                                        record ->
-                                                record.began.kind.equals(Row.CLEANUP)
-                                                        && record.ended != null
-                                                        && !record.isClaimed)
-                                .map(record -> record.began.name)
-                                .toList());
+        return collecting.dispatcher.with(replay ->
+                replay.journal.records.stream()
+                        .filter(record ->
+                                record.began.kind.equals(Row.CLEANUP)
+                                        && record.ended != null
+                                        && !record.isClaimed)
+                        .map(record -> record.began.name)
+                        .toList());
     }
 
     /** A run that collects a clean-up only ends. */

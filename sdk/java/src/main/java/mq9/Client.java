@@ -78,11 +78,10 @@ public final class Client extends Commands implements AutoCloseable {
         connection.spans.process(
                 message,
                 () ->
-                        Failures.call(
-                                () -> {
-                                    code.run();
-                                    return null;
-                                }));
+                        Failures.call(() -> {
+                            code.run();
+                            return null;
+                        }));
     }
 
     /** The next message of a mailbox. Waits until one arrives. */

@@ -247,11 +247,10 @@ public class Commands {
         Attempts attempts = attempts(wait);
         Map<String, String> sent = RequestIds.addTo(headers, command);
         try {
-            return attempts.run(
-                    () -> {
-                        byte[] payload = Wire.body(attempts.withRestOfWait(body));
-                        return Wire.decode(connection.request(attempts, subject, payload, sent));
-                    });
+            return attempts.run(() -> {
+                byte[] payload = Wire.body(attempts.withRestOfWait(body));
+                return Wire.decode(connection.request(attempts, subject, payload, sent));
+            });
         } catch (Mq9Exception.NotFound missing) {
             // If an earlier attempt lost its response, that attempt has removed the object. For an
             // object in a mailbox,
@@ -474,11 +473,10 @@ public class Commands {
             }
             FileFields files = new FileFields();
             Values.Encoded input =
-                    files.collect(
-                            () ->
-                                    parent == null
-                                            ? Values.encode(payload)
-                                            : Values.encodeForJournal(payload));
+                    files.collect(() ->
+                            parent == null
+                                    ? Values.encode(payload)
+                                    : Values.encodeForJournal(payload));
             if (files.isEmpty()) {
                 return input;
             }
@@ -584,19 +582,17 @@ public class Commands {
         String subject = Wire.subject("MSG.FETCH", ownAgents.complete(mailAddress));
         Attempts attempts = attempts(Duration.ofMillis((Long) config.get("max_wait_ms")));
         Wire.Batch batch =
-                attempts.run(
-                        () -> {
-                            // A lost response may have leased messages to this connection. Without
-                            // hold, the reply contains them again, but running work loses its
-                            // leases.
-                            if (attempts.responsesLost > 0 && !hasWork.getAsBoolean()) {
-                                config.replace("hold", false);
-                            }
-                            body.put("config", attempts.withRestOfWait(config));
-                            return Wire.messages(
-                                    connection.request(
-                                            attempts, subject, Wire.body(body), Map.of()));
-                        });
+                attempts.run(() -> {
+                    // A lost response may have leased messages to this connection. Without
+                    // hold, the reply contains them again, but running work loses its
+                    // leases.
+                    if (attempts.responsesLost > 0 && !hasWork.getAsBoolean()) {
+                        config.replace("hold", false);
+                    }
+                    body.put("config", attempts.withRestOfWait(config));
+                    return Wire.messages(
+                            connection.request(attempts, subject, Wire.body(body), Map.of()));
+                });
         onFetched(batch.messages(), mailAddress, options.get("group_name", ""));
         long requestedMs = options.get("ack_wait_ms", batch.lease().toMillis());
         return new Wire.Batch(
@@ -1286,10 +1282,8 @@ public class Commands {
         List<Map<String, Object>> agents =
                 found.stream()
                         .map(Fields::plain)
-                        .filter(
-                                agent ->
-                                        !isVerifiedOnly
-                                                || Boolean.TRUE.equals(agent.get("verified")))
+                        .filter(agent ->
+                                !isVerifiedOnly || Boolean.TRUE.equals(agent.get("verified")))
                         .toList();
         Agents page =
                 new Agents(
@@ -1314,10 +1308,8 @@ public class Commands {
         Attempts attempts = attempts(Duration.ZERO);
         attempts.isRejectionFinal = true; // the same request would fail again
         byte[] body = Wire.body(Map.of("document", document, "previous", previous));
-        attempts.run(
-                () ->
-                        Wire.decode(
-                                connection.request(
-                                        attempts, Wire.subject("ACCESS.SET"), body, Map.of())));
+        attempts.run(() ->
+                Wire.decode(
+                        connection.request(attempts, Wire.subject("ACCESS.SET"), body, Map.of())));
     }
 }

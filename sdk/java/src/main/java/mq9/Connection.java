@@ -175,12 +175,11 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
     void awaitIdle(Duration timeout) {
         long endNs = System.nanoTime() + timeout.toNanos();
         do {
-            pending.forEach(
-                    (token, request) -> {
-                        if (request.subject.startsWith(Wire.PREFIX + "MSG.FETCH.")) {
-                            endWait(token, request.subject);
-                        }
-                    });
+            pending.forEach((token, request) -> {
+                if (request.subject.startsWith(Wire.PREFIX + "MSG.FETCH.")) {
+                    endWait(token, request.subject);
+                }
+            });
         } while (!awaitReplies() && endNs - System.nanoTime() > 0);
     }
 
@@ -213,12 +212,11 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
 
     /** Closes after this time, unless the connection is closed by then. */
     void closeAfter(Duration time) {
-        executor.execute(
-                () -> {
-                    if (!ended.await(time)) {
-                        close();
-                    }
-                });
+        executor.execute(() -> {
+            if (!ended.await(time)) {
+                close();
+            }
+        });
     }
 
     void awaitClosed(Duration timeout) {
@@ -402,14 +400,13 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
     private void onSuggestion(String address) {
         Link from = link;
         servers.announced()
-                .thenAccept(
-                        announced -> {
-                            for (Server server : announced) {
-                                if (server.address().equalsIgnoreCase(address) && claimMove()) {
-                                    EXECUTOR.execute(() -> move(from, server));
-                                }
-                            }
-                        });
+                .thenAccept(announced -> {
+                    for (Server server : announced) {
+                        if (server.address().equalsIgnoreCase(address) && claimMove()) {
+                            EXECUTOR.execute(() -> move(from, server));
+                        }
+                    }
+                });
     }
 
     private synchronized boolean claimMove() {

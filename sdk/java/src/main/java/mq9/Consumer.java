@@ -334,14 +334,12 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         }
         isFinished.await();
         stopFetching();
-        keeper.locked(
-                () -> {
-                    addUnhandled("release", inflight.clearBuffer());
-                    // A loop may have ended because it failed; then the attempt must count, or the
-                    // message returns for ever.
-                    return addUnhandled(
-                            workers == null ? "retry" : "release", inflight.clearUnfinished());
-                });
+        keeper.locked(() -> {
+            addUnhandled("release", inflight.clearBuffer());
+            // A loop may have ended because it failed; then the attempt must count, or the
+            // message returns for ever.
+            return addUnhandled(workers == null ? "retry" : "release", inflight.clearUnfinished());
+        });
         if (workers != null) {
             workers.stop();
             client.heartbeats.onWorkerEnded(served, keeper.locked(() -> failure != null));
@@ -400,11 +398,8 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
                     int found = fetch(count, isFirst);
                     boolean hasAll = found < count || count <= inflight.workers;
                     isRead =
-                            keeper.locked(
-                                    () ->
-                                            found == 0
-                                                    ? inflight.isIdle()
-                                                    : hasAll && takesUnasked());
+                            keeper.locked(() ->
+                                    found == 0 ? inflight.isIdle() : hasAll && takesUnasked());
                     isFirst = false;
                     pauses.reset();
                     if (wasIdle && found == 0 && isEmpty()) {
@@ -427,10 +422,9 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         try {
             return (!tags().isEmpty() && !options.get("fixed_tags", false))
                     || client.mailboxInfo(mailAddress).groups().stream()
-                            .noneMatch(
-                                    group ->
-                                            group.name().equals(groupName)
-                                                    && group.lag() > group.unacked());
+                            .noneMatch(group ->
+                                    group.name().equals(groupName)
+                                            && group.lag() > group.unacked());
         } catch (Mq9Exception.Forbidden unknown) {
             return true;
         }
@@ -446,14 +440,13 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     /** How many messages to fetch. If that is none, waits until this may have changed. */
     private int awaitCapacity() {
         int count =
-                keeper.locked(
-                        () -> {
-                            hasCapacity.clear();
-                            // Other members of the group can start these messages sooner.
-                            addUnhandled("release", inflight.stopWaiting(System.nanoTime()));
-                            addUnhandled("release", inflight.clearSurplus());
-                            return inflight.fetchSize();
-                        });
+                keeper.locked(() -> {
+                    hasCapacity.clear();
+                    // Other members of the group can start these messages sooner.
+                    addUnhandled("release", inflight.stopWaiting(System.nanoTime()));
+                    addUnhandled("release", inflight.clearSurplus());
+                    return inflight.fetchSize();
+                });
         returnUnhandled(Duration.ZERO);
         if (count == 0) {
             awaitChange();
@@ -497,13 +490,12 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
                         && refusedBy != client.connection.generation.get();
         Duration lifetime =
                 Duration.ofMillis(Math.max(WAIT.toMillis(), options.get("max_wait_ms", 0L)));
-        return keeper.locked(
-                () -> {
-                    if (isPossible && !isStopping.isSet()) {
-                        window = new Window(this, inflight.workers, lifetime);
-                    }
-                    return window != null;
-                });
+        return keeper.locked(() -> {
+            if (isPossible && !isStopping.isSet()) {
+                window = new Window(this, inflight.workers, lifetime);
+            }
+            return window != null;
+        });
     }
 
     /**
@@ -512,16 +504,15 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
      */
     private void keepWindow() {
         int size =
-                keeper.locked(
-                        () -> {
-                            hasCapacity.clear();
-                            addUnhandled("release", inflight.clearSurplus());
-                            inflight.onFetchSent(); // no reply to an earlier FETCH is on its way
-                            if (!unhandled.isEmpty() || inflight.isStalled(System.nanoTime())) {
-                                window.isOver = true;
-                            }
-                            return window.fit();
-                        });
+                keeper.locked(() -> {
+                    hasCapacity.clear();
+                    addUnhandled("release", inflight.clearSurplus());
+                    inflight.onFetchSent(); // no reply to an earlier FETCH is on its way
+                    if (!unhandled.isEmpty() || inflight.isStalled(System.nanoTime())) {
+                        window.isOver = true;
+                    }
+                    return window.fit();
+                });
         if (size > 0) {
             window.send(size);
         }
@@ -543,11 +534,10 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
 
     /** Returns how many messages it has found. */
     private int fetch(int count, boolean isFirst) {
-        keeper.locked(
-                () -> {
-                    inflight.onFetchSent();
-                    return null;
-                });
+        keeper.locked(() -> {
+            inflight.onFetchSent();
+            return null;
+        });
         FetchOptions request = new FetchOptions();
         request.fields.putAll(options.fields);
         request.fields
@@ -586,11 +576,10 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
      */
     void onPushed(Window source, List<Message> messages, String outcome) {
         boolean isChanged =
-                keeper.locked(
-                        () ->
-                                take(messages, source.generation, source, outcome)
-                                        || (!outcome.isEmpty() && source.onTaken(messages.get(0)))
-                                        || inflight.isUnbuffered);
+                keeper.locked(() ->
+                        take(messages, source.generation, source, outcome)
+                                || (!outcome.isEmpty() && source.onTaken(messages.get(0)))
+                                || inflight.isUnbuffered);
         wakeWorkers(messages.size());
         if (isChanged) {
             hasCapacity.set();
@@ -728,11 +717,10 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
             } catch (Mq9Exception problem) {
                 log("the group gets messages when their lease expires", problem);
             } catch (CancellationException interrupt) { // closeWithClient repeats it
-                keeper.locked(
-                        () ->
-                                unhandled
-                                        .computeIfAbsent(outcome, missing -> new ArrayList<>())
-                                        .addAll(ids));
+                keeper.locked(() ->
+                        unhandled
+                                .computeIfAbsent(outcome, missing -> new ArrayList<>())
+                                .addAll(ids));
                 throw interrupt;
             }
         }
@@ -785,19 +773,18 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     private Message nextBuffered() {
         while (!isStopping.isSet()) {
             Message message =
-                    keeper.locked(
-                            () -> {
-                                Message buffered = inflight.next(System.nanoTime());
-                                while (buffered != null && inflight.isFinished(buffered)) {
-                                    inflight.onHandled(buffered, System.nanoTime());
-                                    acks.wake();
-                                    buffered = inflight.next(System.nanoTime());
-                                }
-                                if (buffered == null) {
-                                    hasMessages.drainPermits();
-                                }
-                                return buffered;
-                            });
+                    keeper.locked(() -> {
+                        Message buffered = inflight.next(System.nanoTime());
+                        while (buffered != null && inflight.isFinished(buffered)) {
+                            inflight.onHandled(buffered, System.nanoTime());
+                            acks.wake();
+                            buffered = inflight.next(System.nanoTime());
+                        }
+                        if (buffered == null) {
+                            hasMessages.drainPermits();
+                        }
+                        return buffered;
+                    });
             onCapacity();
             String refusal = message == null ? "" : Sealer.refusal(message, isSealedOnly);
             if (refusal.isEmpty()) {
@@ -863,14 +850,11 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
      * function ends late.
      */
     void stopRenewals(Message message) {
-        keeper.locked(
-                () -> {
-                    Lease lease =
-                            inflight.isReplaced(message)
-                                    ? null
-                                    : inflight.leases.get(message.msgId());
-                    return lease != null && lease.unfinished.remove(message.msgId());
-                });
+        keeper.locked(() -> {
+            Lease lease =
+                    inflight.isReplaced(message) ? null : inflight.leases.get(message.msgId());
+            return lease != null && lease.unfinished.remove(message.msgId());
+        });
     }
 
     /** The program has finished with a message. */
@@ -878,13 +862,12 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         if (isAutoAck) {
             acks.onHandled(message);
         } else {
-            keeper.locked(
-                    () -> {
-                        if (!inflight.isReplaced(message)) {
-                            inflight.onKept(message.msgId(), System.nanoTime());
-                        }
-                        return null;
-                    });
+            keeper.locked(() -> {
+                if (!inflight.isReplaced(message)) {
+                    inflight.onKept(message.msgId(), System.nanoTime());
+                }
+                return null;
+            });
         }
         onCapacity();
     }
@@ -896,30 +879,26 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
      */
     void onReported(Message message, boolean isDropped) {
         Lease lease =
-                keeper.locked(
-                        () -> {
-                            if (inflight.isReplaced(message)) {
-                                return null;
-                            }
-                            Lease ended = inflight.onReturned(message.msgId(), System.nanoTime());
-                            if (!isDropped) {
-                                inflight.onAcknowledged(message.msgId());
-                            }
-                            return ended;
-                        });
+                keeper.locked(() -> {
+                    if (inflight.isReplaced(message)) {
+                        return null;
+                    }
+                    Lease ended = inflight.onReturned(message.msgId(), System.nanoTime());
+                    if (!isDropped) {
+                        inflight.onAcknowledged(message.msgId());
+                    }
+                    return ended;
+                });
         if (isDropped) {
             onDropped();
         }
         onCapacity();
         if (isDropped && lease != null && !lease.fence.equals(message.fence())) {
             // The next attempt has arrived meanwhile, and no worker has got it.
-            keeper.locked(
-                    () ->
-                            addUnhandled(
-                                    "release",
-                                    List.of(
-                                            new InflightMessages.Returned(
-                                                    lease.fence, message.msgId()))));
+            keeper.locked(() ->
+                    addUnhandled(
+                            "release",
+                            List.of(new InflightMessages.Returned(lease.fence, message.msgId()))));
             client.connection.executor.execute(() -> returnUnhandled(Duration.ZERO));
         }
     }
@@ -950,11 +929,10 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
             }
         }
         CompletableFuture<Boolean> waiter =
-                keeper.locked(
-                        () ->
-                                inflight.onHandled(message, System.nanoTime())
-                                        ? acks.waiter(message.msgId())
-                                        : CompletableFuture.completedFuture(false));
+                keeper.locked(() ->
+                        inflight.onHandled(message, System.nanoTime())
+                                ? acks.waiter(message.msgId())
+                                : CompletableFuture.completedFuture(false));
         acks.wake();
         onCapacity();
         try {
@@ -974,11 +952,10 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     @Override
     void nack(Message message, AckOptions given) {
         Lease lease =
-                keeper.locked(
-                        () ->
-                                inflight.isReplaced(message)
-                                        ? null
-                                        : inflight.onReturned(message.msgId(), System.nanoTime()));
+                keeper.locked(() ->
+                        inflight.isReplaced(message)
+                                ? null
+                                : inflight.onReturned(message.msgId(), System.nanoTime()));
         onCapacity();
         if (lease == null && (message.fence().isEmpty() || ended.isSet())) {
             return;

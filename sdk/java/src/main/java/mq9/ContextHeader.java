@@ -59,16 +59,15 @@ final class ContextHeader {
     /** The context of a message, with the field names of the protocol. */
     static List<Map<String, Object>> items(Message message) {
         return message.context.stream()
-                .map(
-                        each ->
-                                Map.<String, Object>of(
-                                        "id", each.id(),
-                                        "time_ms", each.time().toEpochMilli(),
-                                        "to", each.to(),
-                                        "role", each.role(),
-                                        "text", each.text(),
-                                        "cut", each.cut(),
-                                        "summary", each.summary()))
+                .map(each ->
+                        Map.<String, Object>of(
+                                "id", each.id(),
+                                "time_ms", each.time().toEpochMilli(),
+                                "to", each.to(),
+                                "role", each.role(),
+                                "text", each.text(),
+                                "cut", each.cut(),
+                                "summary", each.summary()))
                 .toList();
     }
 }

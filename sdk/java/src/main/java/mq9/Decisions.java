@@ -58,11 +58,9 @@ final class Decisions {
                         opened.beginNewWork();
                         Object result =
                                 choose.apply(run.stableKey(opened.label()).substring(0, ID_DIGITS));
-                        run.waits.run(
-                                () ->
-                                        opened.end(
-                                                opened.label()
-                                                        .row(Row.STEP, Row.valueOf(result, name))));
+                        run.waits.run(() ->
+                                opened.end(
+                                        opened.label().row(Row.STEP, Row.valueOf(result, name))));
                     }
                     return opened.value().map().get("result");
                 });

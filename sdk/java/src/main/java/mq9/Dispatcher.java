@@ -125,16 +125,15 @@ final class Dispatcher {
         if (opened.block != null) {
             opened.block.onCall.accept(opened);
         }
-        apply(
-                any -> {
-                    try {
-                        replay.call(call);
-                    } finally {
-                        if (call.record == null && !replay.journal.records.isEmpty()) {
-                            run.locate(call); // it can pause the task
-                        }
-                    }
-                });
+        apply(any -> {
+            try {
+                replay.call(call);
+            } finally {
+                if (call.record == null && !replay.journal.records.isEmpty()) {
+                    run.locate(call); // it can pause the task
+                }
+            }
+        });
     }
 
     boolean hasSeveralOpenCalls() {
@@ -243,12 +242,11 @@ final class Dispatcher {
         looking.remove(opened);
         replay.open.remove(call);
         opened.branch.onReturn(isKnown ? call : opened.branch.last);
-        apply(
-                any -> {
-                    if (isDropped) {
-                        replay.drop(call, Run.ageMs(run.function.createdNs));
-                    }
-                });
+        apply(any -> {
+            if (isDropped) {
+                replay.drop(call, Run.ageMs(run.function.createdNs));
+            }
+        });
     }
 
     /** Stores a row with the events so far. */
@@ -329,10 +327,8 @@ final class Dispatcher {
     synchronized Activity activity(List<Wait> waits) {
         long passiveCount =
                 open.values().stream()
-                        .filter(
-                                opened ->
-                                        opened.raceSize > 0
-                                                || opened.branch.join == Branches.Join.WAITING)
+                        .filter(opened ->
+                                opened.raceSize > 0 || opened.branch.join == Branches.Join.WAITING)
                         .count();
         // A canceled call still has its wait until its thread notices the interrupt. The broker
         // would get that wait, but not the timer that has ended it.

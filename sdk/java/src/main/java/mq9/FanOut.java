@@ -261,19 +261,17 @@ final class FanOut<T, R> {
     private Decision choose() {
         monitor.await(() -> !ended.isEmpty() || hasConsumerLeft);
         Decision decision =
-                monitor.read(
-                        () -> {
-                            if (hasConsumerLeft) {
-                                return new Decision(List.of(), null);
-                            }
-                            Integer failed =
-                                    ended.stream()
-                                            .filter(each -> items.get(each).failure != null)
-                                            .findFirst()
-                                            .orElse(null);
-                            return new Decision(
-                                    failed == null ? List.copyOf(ended) : List.of(), failed);
-                        });
+                monitor.read(() -> {
+                    if (hasConsumerLeft) {
+                        return new Decision(List.of(), null);
+                    }
+                    Integer failed =
+                            ended.stream()
+                                    .filter(each -> items.get(each).failure != null)
+                                    .findFirst()
+                                    .orElse(null);
+                    return new Decision(failed == null ? List.copyOf(ended) : List.of(), failed);
+                });
         if (decision.completed.isEmpty()) {
             itemsBlock.awaitSteps(); // their results must precede the stop, or they would be lost
             hasChosenToStop = true;
@@ -304,12 +302,11 @@ final class FanOut<T, R> {
      * result. The fan-out then continues, and this returns false.
      */
     private boolean stopIfConfirmed(Integer failed) {
-        monitor.await(
-                () ->
-                        hasConsumerLeft
-                                || (failed == null
-                                        ? isConsumerWaiting && completed.isEmpty()
-                                        : ended.contains(failed)));
+        monitor.await(() ->
+                hasConsumerLeft
+                        || (failed == null
+                                ? isConsumerWaiting && completed.isEmpty()
+                                : ended.contains(failed)));
         Throwable cause = failed == null ? null : monitor.read(() -> items.get(failed).failure);
         if (cause == null && !monitor.read(() -> hasConsumerLeft)) {
             itemsBlock.openGate();
@@ -323,12 +320,11 @@ final class FanOut<T, R> {
             // If the error ends the attempt, the decision and the errors of all items become void
             // together, and the items continue.
             List<Throwable> failures =
-                    monitor.read(
-                            () ->
-                                    ended.stream()
-                                            .map(each -> items.get(each).failure)
-                                            .filter(Objects::nonNull)
-                                            .toList());
+                    monitor.read(() ->
+                            ended.stream()
+                                    .map(each -> items.get(each).failure)
+                                    .filter(Objects::nonNull)
+                                    .toList());
             run.ending.addCauses(cause, lastCall, failures);
         }
         monitor.change(() -> itemFailure = cause);
@@ -344,14 +340,13 @@ final class FanOut<T, R> {
             run.dispatcher.apply(any -> run.dispatcher.cancel(block, 0));
             return;
         }
-        monitor.change(
-                () -> {
-                    itemsBlock.isCanceled = true;
-                    items.stream()
-                            .map(item -> item.thread)
-                            .filter(Objects::nonNull)
-                            .forEach(Thread::interrupt);
-                });
+        monitor.change(() -> {
+            itemsBlock.isCanceled = true;
+            items.stream()
+                    .map(item -> item.thread)
+                    .filter(Objects::nonNull)
+                    .forEach(Thread::interrupt);
+        });
     }
 
     // --- The items
@@ -361,12 +356,11 @@ final class FanOut<T, R> {
         while (monitor.read(() -> items.size() < indexes.size() && open.size() < limit)) {
             Item item = new Item();
             int position = monitor.read(items::size);
-            monitor.change(
-                    () -> {
-                        items.add(item);
-                        open.add(position);
-                        threadCount++;
-                    });
+            monitor.change(() -> {
+                items.add(item);
+                open.add(position);
+                threadCount++;
+            });
             ScopePath scope = outerScope.child(id + "." + position);
             run.startThread(item.block, scope, () -> runItem(item, position));
         }
@@ -389,16 +383,15 @@ final class FanOut<T, R> {
     }
 
     private void onItemEnded(Item item, int position, R result, Throwable failure) {
-        monitor.change(
-                () -> {
-                    item.thread = null;
-                    item.hasEnded = true;
-                    item.result = result;
-                    item.failure = failure;
-                    threadCount--;
-                    if (open.contains(position)) {
-                        ended.add(position);
-                    }
-                });
+        monitor.change(() -> {
+            item.thread = null;
+            item.hasEnded = true;
+            item.result = result;
+            item.failure = failure;
+            threadCount--;
+            if (open.contains(position)) {
+                ended.add(position);
+            }
+        });
     }
 }

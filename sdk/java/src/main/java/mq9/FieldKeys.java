@@ -75,13 +75,12 @@ final class FieldKeys {
         List<String> unknown = new ArrayList<>(object.keySet());
         unknown.removeAll(declared);
         List<String> missing = new ArrayList<>();
-        keys.forEach(
-                (name, own) -> {
-                    boolean isAbsent = own.stream().noneMatch(object::containsKey);
-                    if (isAbsent && !takeSimilar(object, name, unknown)) {
-                        missing.add(name);
-                    }
-                });
+        keys.forEach((name, own) -> {
+            boolean isAbsent = own.stream().noneMatch(object::containsKey);
+            if (isAbsent && !takeSimilar(object, name, unknown)) {
+                missing.add(name);
+            }
+        });
         if (Tolerance.current() == Tolerance.NEW_ANSWER) {
             missing.forEach(name -> checkSpelling(name, unknown));
         }
@@ -149,10 +148,9 @@ final class FieldKeys {
             boolean isOfField =
                     isSimilar(key, name)
                             || aliases.entrySet().stream()
-                                    .anyMatch(
-                                            alias ->
-                                                    alias.getValue().equals(name)
-                                                            && isSimilar(key, alias.getKey()));
+                                    .anyMatch(alias ->
+                                            alias.getValue().equals(name)
+                                                    && isSimilar(key, alias.getKey()));
             if (isOfField) {
                 object.put(name, object.get(key));
                 return unknown.remove(key);

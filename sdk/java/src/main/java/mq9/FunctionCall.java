@@ -58,17 +58,16 @@ final class FunctionCall {
     }
 
     void startBranch(Executor executor, Runnable branch) {
-        executor.execute(
-                () -> {
-                    onBranchStarted();
-                    try {
-                        branch.run();
-                    } catch (Waits.Suspended | Block.Canceled ended) {
-                        // The thread must not print the end of a run as an uncaught error.
-                    } finally {
-                        onBranchEnded();
-                    }
-                });
+        executor.execute(() -> {
+            onBranchStarted();
+            try {
+                branch.run();
+            } catch (Waits.Suspended | Block.Canceled ended) {
+                // The thread must not print the end of a run as an uncaught error.
+            } finally {
+                onBranchEnded();
+            }
+        });
     }
 
     /** A late branch runs too, because its future would otherwise never complete. */

@@ -209,11 +209,10 @@ final class Inbox extends Message.Source {
                         this::onLost,
                         System.nanoTime(),
                         generation);
-        keeper.locked(
-                () -> {
-                    lease.unfinished.add(next.msgId());
-                    return keeper.keep(lease);
-                });
+        keeper.locked(() -> {
+            lease.unfinished.add(next.msgId());
+            return keeper.keep(lease);
+        });
         Waiter target = ReceiveLoops.isEnding() ? null : waiter.get();
         String refusal = target == null ? "" : Sealer.refusal(next, target.isSealedOnly);
         if (!refusal.isEmpty()) {
@@ -270,10 +269,9 @@ final class Inbox extends Message.Source {
     /** Tells the broker what happened to the message. Afterwards, this inbox has none. */
     private void giveBack(Commands sender, Message received, AckOptions options) {
         Lease latest = lease; // it may be that of a later attempt
-        keeper.locked(
-                () ->
-                        latest.fence.equals(received.fence())
-                                && latest.unfinished.remove(received.msgId()));
+        keeper.locked(() ->
+                latest.fence.equals(received.fence())
+                        && latest.unfinished.remove(received.msgId()));
         try {
             sender.settle(
                     mailAddress,

@@ -34,10 +34,8 @@ final class Json {
 
     /** For the values that other programs get. */
     private static final Map<JsonNames, Gson> SENDERS =
-            byNames(
-                    names ->
-                            forProgram(names, Use.WRITING)
-                                    .registerTypeAdapterFactory(new ShuffledSets()));
+            byNames(names ->
+                    forProgram(names, Use.WRITING).registerTypeAdapterFactory(new ShuffledSets()));
 
     /** For steps and snapshots. A set keeps its order, because a row names items by their index. */
     static final Gson STORED = forProgram(JsonNames.DECLARED, Use.WRITING).create();

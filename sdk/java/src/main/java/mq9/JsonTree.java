@@ -180,12 +180,11 @@ final class JsonTree {
         String path() {
             StringBuilder path = new StringBuilder(start);
             places.descendingIterator()
-                    .forEachRemaining(
-                            place ->
-                                    path.append(
-                                            place instanceof String
-                                                    ? "['" + place + "']"
-                                                    : "[" + place + "]"));
+                    .forEachRemaining(place ->
+                            path.append(
+                                    place instanceof String
+                                            ? "['" + place + "']"
+                                            : "[" + place + "]"));
             return path.toString();
         }
 

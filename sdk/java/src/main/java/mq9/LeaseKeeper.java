@@ -65,32 +65,28 @@ final class LeaseKeeper {
 
     /** The time until the next check, or null at the end. */
     private Duration pause() {
-        return locked(
-                () -> {
-                    leases.removeIf(lease -> lease.unfinished.isEmpty());
-                    isRunning = !leases.isEmpty() && !ended.isSet();
-                    Duration shortest =
-                            leases.stream()
-                                    .map(lease -> lease.length.dividedBy(6))
-                                    .min(Duration::compareTo)
-                                    .orElse(TICK);
-                    return isRunning ? Collections.min(List.of(TICK, shortest)) : null;
-                });
+        return locked(() -> {
+            leases.removeIf(lease -> lease.unfinished.isEmpty());
+            isRunning = !leases.isEmpty() && !ended.isSet();
+            Duration shortest =
+                    leases.stream()
+                            .map(lease -> lease.length.dividedBy(6))
+                            .min(Duration::compareTo)
+                            .orElse(TICK);
+            return isRunning ? Collections.min(List.of(TICK, shortest)) : null;
+        });
     }
 
     private List<Lease> due() {
         int generation = client.connection.generation.get();
         long now = System.nanoTime();
-        return locked(
-                () ->
-                        leases.stream()
-                                .filter(lease -> !lease.unfinished.isEmpty())
-                                .filter(
-                                        lease ->
-                                                lease.generation != generation
-                                                        || lease.endNs - now
-                                                                < lease.length.toNanos() * 2 / 3)
-                                .toList());
+        return locked(() ->
+                leases.stream()
+                        .filter(lease -> !lease.unfinished.isEmpty())
+                        .filter(lease ->
+                                lease.generation != generation
+                                        || lease.endNs - now < lease.length.toNanos() * 2 / 3)
+                        .toList());
     }
 
     /**

@@ -170,10 +170,9 @@ final class Link {
         boolean isClosed =
                 tcp.hasEnded
                         || Failures.chain(failure).stream()
-                                .anyMatch(
-                                        each ->
-                                                each instanceof EOFException
-                                                        || each instanceof SocketException);
+                                .anyMatch(each ->
+                                        each instanceof EOFException
+                                                || each instanceof SocketException);
         return tcp.isConnected() && info == null && isClosed;
     }
 

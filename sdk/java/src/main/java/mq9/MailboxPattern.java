@@ -68,11 +68,10 @@ final class MailboxPattern {
     /** Drains the members, or stops them at this event. */
     void finish(Event isFinished) {
         List<Consumer> last = members();
-        executor.execute(
-                () -> {
-                    Parallel.each(executor, last, Consumer::drain);
-                    isFinished.set();
-                });
+        executor.execute(() -> {
+            Parallel.each(executor, last, Consumer::drain);
+            isFinished.set();
+        });
         isFinished.await();
         Parallel.each(executor, last, Consumer::closeNow);
     }

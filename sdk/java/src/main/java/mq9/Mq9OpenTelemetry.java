@@ -25,6 +25,8 @@ public final class Mq9OpenTelemetry extends Mq9Tracing {
 
     private static final TextMapGetter<TraceContext> HEADERS =
             new TextMapGetter<>() {
+                // The program chooses the version of OpenTelemetry, and older ones demand this.
+                @SuppressWarnings("deprecation")
                 @Override
                 public Iterable<String> keys(TraceContext carrier) {
                     return List.of(TraceContext.PARENT, TraceContext.STATE);
@@ -86,14 +88,13 @@ public final class Mq9OpenTelemetry extends Mq9Tracing {
         if (time != null) {
             builder.setStartTimestamp(time);
         }
-        attributes.forEach(
-                (attribute, value) -> {
-                    if (value instanceof Number number) {
-                        builder.setAttribute(attribute, number.longValue());
-                    } else {
-                        builder.setAttribute(attribute, value.toString());
-                    }
-                });
+        attributes.forEach((attribute, value) -> {
+            if (value instanceof Number number) {
+                builder.setAttribute(attribute, number.longValue());
+            } else {
+                builder.setAttribute(attribute, value.toString());
+            }
+        });
         return new InContext(outer.with(builder.startSpan()));
     }
 

@@ -101,11 +101,8 @@ final class Names {
             resolved.put(
                     "sends",
                     items.stream()
-                            .map(
-                                    item ->
-                                            item instanceof Map
-                                                    ? inFields(Fields.of(item).map())
-                                                    : item)
+                            .map(item ->
+                                    item instanceof Map ? inFields(Fields.of(item).map()) : item)
                             .toList());
         }
         return resolved;

@@ -70,10 +70,9 @@ final class Parallel {
         }
         CompletableFuture.allOf(
                         items.stream()
-                                .map(
-                                        item ->
-                                                CompletableFuture.runAsync(
-                                                        () -> function.accept(item), executor))
+                                .map(item ->
+                                        CompletableFuture.runAsync(
+                                                () -> function.accept(item), executor))
                                 .toArray(CompletableFuture[]::new))
                 .join();
     }

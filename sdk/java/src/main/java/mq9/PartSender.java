@@ -71,27 +71,25 @@ final class PartSender {
 
     /** Sends a part. Any thread can call this. */
     void add(Unsent part) {
-        change(
-                () -> {
-                    unsent.add(part);
-                    unsentBytes += part.sizeBytes;
-                    while (unsentBytes > UNSENT_BYTES_MAX) {
-                        takeOldest();
-                        warn("the function emits them faster than the broker takes them");
-                    }
-                });
+        change(() -> {
+            unsent.add(part);
+            unsentBytes += part.sizeBytes;
+            while (unsentBytes > UNSENT_BYTES_MAX) {
+                takeOldest();
+                warn("the function emits them faster than the broker takes them");
+            }
+        });
     }
 
     /** Makes all earlier parts void. Any thread can call this. */
     void restart() {
-        change(
-                () -> {
-                    while (!unsent.isEmpty()) {
-                        takeOldest();
-                    }
-                    first = number;
-                    isRestartUnsent = true;
-                });
+        change(() -> {
+            while (!unsent.isEmpty()) {
+                takeOldest();
+            }
+            first = number;
+            isRestartUnsent = true;
+        });
     }
 
     /** A subtask's question goes straight to the readers, and would overtake waiting parts. */

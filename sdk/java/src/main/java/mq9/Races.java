@@ -20,10 +20,9 @@ final class Races {
         run.becomeDurable();
         CompletableFuture<Integer> winner = new CompletableFuture<>();
         IntStream.range(0, futures.size())
-                .forEach(
-                        index ->
-                                futures.get(index)
-                                        .whenComplete((result, failure) -> winner.complete(index)));
+                .forEach(index ->
+                        futures.get(index)
+                                .whenComplete((result, failure) -> winner.complete(index)));
         return run.perform(
                 run.describeDecision(name, CallNames.NO_INPUT),
                 opened -> {
@@ -42,15 +41,12 @@ final class Races {
             Run run, OpenCall opened, CompletableFuture<Integer> winner, int size) {
         opened.beginNewWork();
         opened.raceSize = size;
-        winner.thenRun(
-                () -> {
-                    opened.raceSize = 0;
-                    opened.wake();
-                });
+        winner.thenRun(() -> {
+            opened.raceSize = 0;
+            opened.wake();
+        });
         opened.awaitUntil(winner::isDone);
-        run.waits.run(
-                () ->
-                        opened.end(
-                                opened.label().row(Row.STEP, Row.valueOf(winner.join(), "index"))));
+        run.waits.run(() ->
+                opened.end(opened.label().row(Row.STEP, Row.valueOf(winner.join(), "index"))));
     }
 }

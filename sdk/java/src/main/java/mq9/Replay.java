@@ -714,11 +714,10 @@ final class Replay {
     private Recorded lostReaction() {
         return journal.records.stream()
                 .filter(each -> each.isAfterVoid && !each.isClaimed && !each.isSaved)
-                .filter(
-                        each ->
-                                each.began.kind.equals(Row.STEP)
-                                        && each.ended != null
-                                        && !each.began.isOptional)
+                .filter(each ->
+                        each.began.kind.equals(Row.STEP)
+                                && each.ended != null
+                                && !each.began.isOptional)
                 .findFirst()
                 .orElse(null);
     }

@@ -82,20 +82,16 @@ final class RunEnd {
         if (failure == null || run.dispatcher.mismatch() != null) {
             return run.dispatcher.mismatch();
         }
-        return run.dispatcher.with(
-                replay -> {
-                    boolean isNew =
-                            !run.hasNewWork
-                                    && replay.isBehind()
-                                    && (run.task.isChecking() || blamesRelease(replay, failure));
-                    return isNew
-                            ? new Mismatch(
-                                    Mismatch.Code.RAISED,
-                                    replay.missing(),
-                                    null,
-                                    Wire.describe(failure))
-                            : null;
-                });
+        return run.dispatcher.with(replay -> {
+            boolean isNew =
+                    !run.hasNewWork
+                            && replay.isBehind()
+                            && (run.task.isChecking() || blamesRelease(replay, failure));
+            return isNew
+                    ? new Mismatch(
+                            Mismatch.Code.RAISED, replay.missing(), null, Wire.describe(failure))
+                    : null;
+        });
     }
 
     /** Another error can come from IO outside steps, and pass. */

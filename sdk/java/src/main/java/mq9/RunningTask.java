@@ -72,11 +72,10 @@ public final class RunningTask {
         this.spans = new TaskSpans(link);
         this.output = link.hasTask() ? new RunOutput(link) : null;
         this.call =
-                new FunctionCall(
-                        () -> {
-                            onStart.accept(this);
-                            return execute(function);
-                        });
+                new FunctionCall(() -> {
+                    onStart.accept(this);
+                    return execute(function);
+                });
     }
 
     /**
@@ -365,15 +364,14 @@ public final class RunningTask {
      * and each run.
      */
     public String stepKey() {
-        return link.ownCall(
-                () -> {
-                    Scope.Try step = Scope.stepOf(this);
-                    if (step == null) {
-                        throw Mq9Exception.invalidRequest(
-                                "only the function of a step of a task has a `stepKey`");
-                    }
-                    return step.ownKey;
-                });
+        return link.ownCall(() -> {
+            Scope.Try step = Scope.stepOf(this);
+            if (step == null) {
+                throw Mq9Exception.invalidRequest(
+                        "only the function of a step of a task has a `stepKey`");
+            }
+            return step.ownKey;
+        });
     }
 
     /**

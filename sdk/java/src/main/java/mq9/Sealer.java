@@ -114,11 +114,10 @@ final class Sealer {
         return keys.stream()
                 .filter(isWanted)
                 .reduce((earlier, later) -> later)
-                .orElseThrow(
-                        () ->
-                                Mq9Exception.noKey(
-                                        "the list of agents (`agents` or MQ9_AGENTS) has no line "
-                                                + description));
+                .orElseThrow(() ->
+                        Mq9Exception.noKey(
+                                "the list of agents (`agents` or MQ9_AGENTS) has no line "
+                                        + description));
     }
 
     private static String label(SealKey recipient) {
@@ -154,10 +153,8 @@ final class Sealer {
         Head complete = head.withType(Wire.header(headers, Values.TYPE, "")).withObjects(headers);
         byte[] envelope = Envelope.seal(ownKey(), recipient, complete, payload);
         headers.keySet()
-                .removeIf(
-                        each ->
-                                each.equalsIgnoreCase(Values.TYPE)
-                                        || each.equalsIgnoreCase(SEALED));
+                .removeIf(each ->
+                        each.equalsIgnoreCase(Values.TYPE) || each.equalsIgnoreCase(SEALED));
         headers.put(SEALED, label(recipient));
         return envelope;
     }

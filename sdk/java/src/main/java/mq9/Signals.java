@@ -36,12 +36,11 @@ final class Signals {
     Signals(Run run) {
         this.run = run;
         Set<Row> unread =
-                run.dispatcher.with(
-                        replay ->
-                                replay.journal.records.stream()
-                                        .filter(record -> record.dropped != null)
-                                        .flatMap(record -> record.rows.stream())
-                                        .collect(Collectors.toSet()));
+                run.dispatcher.with(replay ->
+                        replay.journal.records.stream()
+                                .filter(record -> record.dropped != null)
+                                .flatMap(record -> record.rows.stream())
+                                .collect(Collectors.toSet()));
         run.store.all(Row.SIGNAL).stream()
                 .filter(row -> !unread.contains(row))
                 .forEach(row -> taken.add(row.ref));
@@ -216,12 +215,11 @@ final class Signals {
     }
 
     private void readAll() {
-        run.waits.run(
-                () -> {
-                    while (read(last(), 0)) {
-                        // There is a further page.
-                    }
-                });
+        run.waits.run(() -> {
+            while (read(last(), 0)) {
+                // There is a further page.
+            }
+        });
     }
 
     /** Reads the next page. Returns whether there is a further one. */

@@ -256,13 +256,12 @@ public final class Simulation {
     private record Counted(Outcome outcome, Map<String, Integer> counts) {
         List<CrashReport.Repeat> beyond(Counted calm, String point) {
             return counts.keySet().stream()
-                    .map(
-                            what ->
-                                    new CrashReport.Repeat(
-                                            what,
-                                            point,
-                                            counts.get(what),
-                                            calm.counts.getOrDefault(what, 0)))
+                    .map(what ->
+                            new CrashReport.Repeat(
+                                    what,
+                                    point,
+                                    counts.get(what),
+                                    calm.counts.getOrDefault(what, 0)))
                     .filter(each -> each.times() > each.expected())
                     .toList();
         }
@@ -299,9 +298,8 @@ public final class Simulation {
     /** Each task begins with the whole script. */
     private static Map<Object, Queue<Object>> queues(Map<Object, List<Object>> script) {
         Map<Object, Queue<Object>> queues = new HashMap<>();
-        script.forEach(
-                (name, values) ->
-                        queues.put(name, new LinkedList<>(values))); // a value can be null
+        script.forEach((name, values) ->
+                queues.put(name, new LinkedList<>(values))); // a value can be null
         return queues;
     }
 

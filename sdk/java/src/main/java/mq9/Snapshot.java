@@ -163,9 +163,8 @@ final class Snapshot {
         } else if (!run.isCollecting) {
             run.floor = run.dispatcher.with(run.trimming::recordedFloor);
         }
-        run.dispatcher.apply(
-                replay ->
-                        replay.matcher.keys.restart()); // as in a run that starts from the snapshot
+        run.dispatcher.apply(replay ->
+                replay.matcher.keys.restart()); // as in a run that starts from the snapshot
         run.branches.current().last = null;
     }
 

@@ -98,10 +98,8 @@ final class StoredException {
     private static List<Field> fieldsOf(Class<?> type) {
         return classesOf(type)
                 .flatMap(each -> Stream.of(each.getDeclaredFields()))
-                .filter(
-                        field ->
-                                !Modifier.isStatic(field.getModifiers())
-                                        && field.trySetAccessible())
+                .filter(field ->
+                        !Modifier.isStatic(field.getModifiers()) && field.trySetAccessible())
                 .toList();
     }
 

@@ -221,11 +221,8 @@ public sealed class Task permits Subtask {
                             address,
                             task);
             reply.list("tasks")
-                    .forEach(
-                            each ->
-                                    nodes.add(
-                                            TaskNode.from(
-                                                    each, questionOf(each.object("question")))));
+                    .forEach(each ->
+                            nodes.add(TaskNode.from(each, questionOf(each.object("question")))));
             after = reply.text("next");
         } while (!after.isEmpty());
         return nodes;
@@ -887,10 +884,8 @@ public sealed class Task permits Subtask {
                 address = place;
             }
             return reply.list("parts").stream()
-                    .filter(
-                            item ->
-                                    !item.text("kind").equals("question")
-                                            || isShown(item.object("value")))
+                    .filter(item ->
+                            !item.text("kind").equals("question") || isShown(item.object("value")))
                     .<Supplier<Part>>map(item -> () -> part(item).at(item.text("cursor")))
                     .toList();
         }

@@ -104,12 +104,11 @@ final class TaskLink {
     Runnable after(long delayMs, Runnable action) {
         CompletableFuture<Boolean> timer = new CompletableFuture<>();
         timer.completeOnTimeout(true, delayMs, TimeUnit.MILLISECONDS)
-                .thenAccept(
-                        isDue -> {
-                            if (isDue) {
-                                executor.execute(action);
-                            }
-                        });
+                .thenAccept(isDue -> {
+                    if (isDue) {
+                        executor.execute(action);
+                    }
+                });
         return () -> timer.complete(false);
     }
 
@@ -353,15 +352,14 @@ final class TaskLink {
     // ---------------------------------------------------------------------------------------------------
 
     void acknowledge(AckOptions options) {
-        repeat(
-                lease -> {
-                    client.settle(
-                            lease.mailAddress,
-                            lease.groupName,
-                            List.of(current.msgId()),
-                            options.fence(lease.fence));
-                    return null;
-                });
+        repeat(lease -> {
+            client.settle(
+                    lease.mailAddress,
+                    lease.groupName,
+                    List.of(current.msgId()),
+                    options.fence(lease.fence));
+            return null;
+        });
     }
 
     /** Sends a command about the task, with the fencing token of its current message. */
@@ -384,15 +382,9 @@ final class TaskLink {
 
     /** Sends a command that needs no fencing token, about a task of this mailbox. */
     Fields read(String command, String task, Map<String, Object> fields) {
-        return repeat(
-                lease ->
-                        client.callWith(
-                                waitOf(fields),
-                                Map.of(),
-                                command,
-                                fields,
-                                lease.mailAddress,
-                                task));
+        return repeat(lease ->
+                client.callWith(
+                        waitOf(fields), Map.of(), command, fields, lease.mailAddress, task));
     }
 
     private static Duration waitOf(Map<String, Object> fields) {

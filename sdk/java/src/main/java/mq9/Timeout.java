@@ -46,10 +46,8 @@ final class Timeout {
 
     /** The remainder of an earlier deadline can be negative. */
     private long checkedMs(Duration duration) {
-        return run.link.ownCall(
-                () ->
-                        Sleeps.checkedMs(
-                                duration.isNegative() ? Duration.ZERO : duration, "a timeout"));
+        return run.link.ownCall(() ->
+                Sleeps.checkedMs(duration.isNegative() ? Duration.ZERO : duration, "a timeout"));
     }
 
     private <T> T limit(Supplier<Long> deadlineMs, StepFunction<T, ?> code) {

@@ -98,13 +98,10 @@ final class Upload {
                 while (transfers.isFull()) {
                     transfers.take();
                 }
-                transfers.start(
-                        () ->
-                                send(
-                                        () ->
-                                                client.names.with(
-                                                        mailAddress,
-                                                        address -> put(address, number, part))));
+                transfers.start(() ->
+                        send(() ->
+                                client.names.with(
+                                        mailAddress, address -> put(address, number, part))));
                 next = part.length < partBytes ? new byte[0] : content.readNBytes(partBytes);
             } while (next.length > 0);
             while (!transfers.isEmpty()) {

@@ -27,10 +27,8 @@ final class Wait {
         waits.stream()
                 .filter(wait -> wait.untilMs != 0)
                 .min(Comparator.comparingLong(wait -> wait.untilMs))
-                .ifPresent(
-                        first ->
-                                fields.putAll(
-                                        Map.of("until_ms", first.untilMs, "name", first.name)));
+                .ifPresent(first ->
+                        fields.putAll(Map.of("until_ms", first.untilMs, "name", first.name)));
         waits.stream()
                 .filter(wait -> !wait.signal.isEmpty())
                 .mapToLong(wait -> wait.signalsAfter)

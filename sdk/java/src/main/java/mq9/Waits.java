@@ -144,22 +144,20 @@ final class Waits {
     Duration questionAge() {
         long nowNs = System.nanoTime();
         return Duration.ofNanos(
-                locked(
-                        () ->
-                                waits.keySet().stream()
-                                        .filter(wait -> wait.question != null)
-                                        .mapToLong(wait -> nowNs - wait.startNs)
-                                        .max()
-                                        .orElse(0)));
+                locked(() ->
+                        waits.keySet().stream()
+                                .filter(wait -> wait.question != null)
+                                .mapToLong(wait -> nowNs - wait.startNs)
+                                .max()
+                                .orElse(0)));
     }
 
     /** Whether the run ends unless something happens soon. */
     boolean canEnd() {
-        return locked(
-                () ->
-                        isDurable
-                                && workCount == 0
-                                && waits.keySet().stream().anyMatch(wait -> !wait.isTimer));
+        return locked(() ->
+                isDurable
+                        && workCount == 0
+                        && waits.keySet().stream().anyMatch(wait -> !wait.isTimer));
     }
 
     // --- For the branches
@@ -193,11 +191,10 @@ final class Waits {
 
     /** The run does not end during this work. */
     <T> T work(Supplier<T> work) {
-        change(
-                () -> {
-                    enter();
-                    workCount++;
-                });
+        change(() -> {
+            enter();
+            workCount++;
+        });
         try {
             return work.get();
         } finally {
@@ -223,14 +220,13 @@ final class Waits {
      */
     <T> T await(Wait wait, Supplier<T> outcome) {
         FutureTask<T> future = new FutureTask<>(outcome::get);
-        change(
-                () -> {
-                    enter();
-                    waits.put(wait, future);
-                    if (wait.isStale.getAsBoolean()) {
-                        future.cancel(false);
-                    }
-                });
+        change(() -> {
+            enter();
+            waits.put(wait, future);
+            if (wait.isStale.getAsBoolean()) {
+                future.cancel(false);
+            }
+        });
         if (wait.question != null && !isDurable) {
             end(() -> true);
         }
@@ -238,11 +234,10 @@ final class Waits {
         if (future.isCancelled()) {
             Thread.interrupted(); // the interrupt was for the outcome
         }
-        change(
-                () -> {
-                    awaitHandOver();
-                    waits.remove(wait);
-                });
+        change(() -> {
+            awaitHandOver();
+            waits.remove(wait);
+        });
         enter();
         if (wait.failure != null) {
             throw wait.failure;
@@ -252,11 +247,10 @@ final class Waits {
 
     /** The waits for this signal return without an outcome. */
     void wake(String signal) {
-        change(
-                () ->
-                        waits.keySet().stream()
-                                .filter(wait -> wait.signal.equals(signal))
-                                .forEach(wait -> waits.get(wait).cancel(true)));
+        change(() ->
+                waits.keySet().stream()
+                        .filter(wait -> wait.signal.equals(signal))
+                        .forEach(wait -> waits.get(wait).cancel(true)));
     }
 
     /** The branch may do nothing more. This throws the end of the run. */
@@ -299,15 +293,14 @@ final class Waits {
     /** Each change begins the pause again. */
     private void change(Runnable action) {
         boolean needsWatcher =
-                locked(
-                        () -> {
-                            action.run();
-                            news++;
-                            changed.signalAll();
-                            boolean isMissing = !hasWatcher && isPausing();
-                            hasWatcher |= isMissing;
-                            return isMissing;
-                        });
+                locked(() -> {
+                    action.run();
+                    news++;
+                    changed.signalAll();
+                    boolean isMissing = !hasWatcher && isPausing();
+                    hasWatcher |= isMissing;
+                    return isMissing;
+                });
         if (needsWatcher) {
             executor.execute(this::watch);
         }
@@ -326,11 +319,10 @@ final class Waits {
             }
             linger(hasNews);
             // A branch whose outcome has arrived is about to continue.
-            end(
-                    () ->
-                            news == seen
-                                    && isPausing()
-                                    && waits.values().stream().noneMatch(FutureTask::isDone));
+            end(() ->
+                    news == seen
+                            && isPausing()
+                            && waits.values().stream().noneMatch(FutureTask::isDone));
         }
     }
 
@@ -346,10 +338,8 @@ final class Waits {
                 !hasQuestion
                         && !linger.isZero()
                         && given.stream()
-                                .allMatch(
-                                        wait ->
-                                                !wait.signal.isEmpty()
-                                                        && !function.runsIn(wait.branch));
+                                .allMatch(wait ->
+                                        !wait.signal.isEmpty() && !function.runsIn(wait.branch));
         long startNs = System.nanoTime();
         long activeNs = startNs;
         while (!isUrgent) {
@@ -404,12 +394,11 @@ final class Waits {
 
     private void end(BooleanSupplier isDue) {
         List<Wait> given =
-                locked(
-                        () -> {
-                            awaitHandOver();
-                            isEnding = !isSuspended && !isClosed && isDue.getAsBoolean();
-                            return isEnding ? List.copyOf(waits.keySet()) : null;
-                        });
+                locked(() -> {
+                    awaitHandOver();
+                    isEnding = !isSuspended && !isClosed && isDue.getAsBoolean();
+                    return isEnding ? List.copyOf(waits.keySet()) : null;
+                });
         if (given == null) {
             return;
         }
@@ -463,11 +452,10 @@ final class Waits {
 
     /** Ends the branches that wait. */
     void close() {
-        change(
-                () -> {
-                    isClosed = true;
-                    cancelOutcomes();
-                });
+        change(() -> {
+            isClosed = true;
+            cancelOutcomes();
+        });
     }
 
     /** The lease has ended, so nothing can be stored any more. */

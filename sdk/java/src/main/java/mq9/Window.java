@@ -132,13 +132,11 @@ final class Window implements Connection.Listener {
         if (!isRefused) {
             Attempts attempts = new Attempts(client.connection, client.timeout, token);
             try {
-                attempts.run(
-                        () -> {
-                            byte[] reply =
-                                    client.connection.request(
-                                            attempts, subject(), request(0), Map.of());
-                            return reply.length == 0 ? null : Wire.decode(reply);
-                        });
+                attempts.run(() -> {
+                    byte[] reply =
+                            client.connection.request(attempts, subject(), request(0), Map.of());
+                    return reply.length == 0 ? null : Wire.decode(reply);
+                });
             } catch (Mq9Exception failure) {
                 if (failure.isRetryable()) {
                     throw failure;

@@ -248,16 +248,14 @@ final class Wire {
         }
         options.fields.forEach((name, value) -> headers.put(name, (String) value));
         headers.putAll(options.headers);
-        headers.forEach(
-                (name, value) -> {
-                    if (!isHeaderName(name)
-                            || value.indexOf('\r') >= 0
-                            || value.indexOf('\n') >= 0
-                            || value.indexOf(0) >= 0) {
-                        throw invalidHeader(
-                                Json.write(name), "a header cannot contain this name or value");
-                    }
-                });
+        headers.forEach((name, value) -> {
+            if (!isHeaderName(name)
+                    || value.indexOf('\r') >= 0
+                    || value.indexOf('\n') >= 0
+                    || value.indexOf(0) >= 0) {
+                throw invalidHeader(Json.write(name), "a header cannot contain this name or value");
+            }
+        });
         return headers;
     }
 

@@ -102,13 +102,12 @@ record WireMessage(
         }
         Map<String, String> all = headers == null ? Map.of() : headers;
         Map<String, String> own = new HashMap<>();
-        all.forEach(
-                (name, value) -> {
-                    if (!MQ9_HEADERS.contains(name)
-                            && !MQ9_HEADERS.contains(name.toLowerCase(Locale.ROOT))) {
-                        own.put(name, value);
-                    }
-                });
+        all.forEach((name, value) -> {
+            if (!MQ9_HEADERS.contains(name)
+                    && !MQ9_HEADERS.contains(name.toLowerCase(Locale.ROOT))) {
+                own.put(name, value);
+            }
+        });
         String attempt = text(all.get("mq9-attempt"));
         return new Message(
                 msg_id,

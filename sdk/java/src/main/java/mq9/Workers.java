@@ -93,15 +93,14 @@ final class Workers {
         for (int count = remaining.get(); count > 0; count--) {
             executor.execute(this::work);
         }
-        executor.execute(
-                () -> {
-                    while (!finished.await(WATCH_AFTER)) {
-                        running.values().forEach(run -> run.task.watch());
-                        if (consumer.isStopping()) {
-                            giveUpExiting();
-                        }
-                    }
-                });
+        executor.execute(() -> {
+            while (!finished.await(WATCH_AFTER)) {
+                running.values().forEach(run -> run.task.watch());
+                if (consumer.isStopping()) {
+                    giveUpExiting();
+                }
+            }
+        });
     }
 
     /** The host and the process. */
@@ -255,13 +254,11 @@ final class Workers {
         if (lease != null) {
             long endNs = lease.arrivedNs + limit.toNanos();
             run.task.limitUntil(endNs);
-            consumer.client.connection.executor.execute(
-                    () -> {
-                        if (!run.task.link.ended.await(
-                                Duration.ofNanos(endNs - System.nanoTime()))) {
-                            onLimit(run, limit);
-                        }
-                    });
+            consumer.client.connection.executor.execute(() -> {
+                if (!run.task.link.ended.await(Duration.ofNanos(endNs - System.nanoTime()))) {
+                    onLimit(run, limit);
+                }
+            });
         }
     }
 

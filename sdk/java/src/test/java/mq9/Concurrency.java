@@ -81,12 +81,11 @@ final class Concurrency {
     static void checkReplay(Object expected, WorkFunction function) {
         List<Object> seen = new ArrayList<>();
         Simulation simulation =
-                new Simulation(
-                        task -> {
-                            seen.add(function.run(task));
-                            task.sleep("replay", DAY);
-                            return null;
-                        });
+                new Simulation(task -> {
+                    seen.add(function.run(task));
+                    task.sleep("replay", DAY);
+                    return null;
+                });
         simulation.run("go").result(Object.class);
         checkEqual(List.of(expected, expected), seen);
     }
@@ -102,13 +101,12 @@ final class Concurrency {
                     for (String item : ITEMS) {
                         CompletableFuture<String> turn =
                                 turns.computeIfAbsent(item, missing -> new CompletableFuture<>());
-                        ended.submit(
-                                () ->
-                                        task.step(
-                                                "quote",
-                                                String.class,
-                                                new StepOptions().input(item),
-                                                turn::get));
+                        ended.submit(() ->
+                                task.step(
+                                        "quote",
+                                        String.class,
+                                        new StepOptions().input(item),
+                                        turn::get));
                     }
                     StringBuilder order = new StringBuilder();
                     for (String item : List.of("d", "c", "b", "a")) {
@@ -295,18 +293,17 @@ final class Concurrency {
                 task -> {
                     CountDownLatch started = new CountDownLatch(1);
                     FutureTask<Object> loser =
-                            new FutureTask<>(
-                                    () -> {
-                                        started.countDown();
-                                        return task.step(
-                                                "slow",
-                                                Object.class,
-                                                () -> {
-                                                    calls.incrementAndGet();
-                                                    began.countDown();
-                                                    return new CompletableFuture<>().get();
-                                                });
-                                    });
+                            new FutureTask<>(() -> {
+                                started.countDown();
+                                return task.step(
+                                        "slow",
+                                        Object.class,
+                                        () -> {
+                                            calls.incrementAndGet();
+                                            began.countDown();
+                                            return new CompletableFuture<>().get();
+                                        });
+                            });
                     CompletableFuture<Void> ended =
                             CompletableFuture.runAsync(loser, task.executor());
                     started.await();

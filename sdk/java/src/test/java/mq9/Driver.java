@@ -143,15 +143,14 @@ final class Driver {
             return;
         }
         Thread thread =
-                new Thread(
-                        () -> {
-                            try {
-                                answer(request, target);
-                            } catch (Throwable failure) {
-                                emit("id", request.id, "error", describe(failure));
-                            }
-                            CALLS.remove(request.id);
-                        });
+                new Thread(() -> {
+                    try {
+                        answer(request, target);
+                    } catch (Throwable failure) {
+                        emit("id", request.id, "error", describe(failure));
+                    }
+                    CALLS.remove(request.id);
+                });
         thread.setDaemon(true);
         CALLS.put(request.id, thread);
         thread.start();
@@ -552,11 +551,10 @@ final class Driver {
         Object target = given instanceof Client ? commands(given, request.options) : given;
         Method method =
                 Arrays.stream(target.getClass().getMethods())
-                        .filter(
-                                each ->
-                                        each.getName().equals(name)
-                                                && !each.isBridge()
-                                                && accepts(each, request.args))
+                        .filter(each ->
+                                each.getName().equals(name)
+                                        && !each.isBridge()
+                                        && accepts(each, request.args))
                         .max(Comparator.comparing(Method::getParameterCount))
                         .orElseThrow(
                                 () -> new NoSuchMethodException(given.getClass() + " " + name));
@@ -635,16 +633,12 @@ final class Driver {
             } else if (option.getValue() != null || name.equals("defaultAnswer")) {
                 Method method =
                         Arrays.stream(target.getClass().getMethods())
-                                .filter(
-                                        each ->
-                                                each.getName().equals(name)
-                                                        && each.getParameterTypes()[0]
-                                                                != ZoneId.class)
+                                .filter(each ->
+                                        each.getName().equals(name)
+                                                && each.getParameterTypes()[0] != ZoneId.class)
                                 .findFirst()
-                                .orElseThrow(
-                                        () ->
-                                                new NoSuchMethodException(
-                                                        target.getClass() + " " + name));
+                                .orElseThrow(() ->
+                                        new NoSuchMethodException(target.getClass() + " " + name));
                 call(method, target, option(option.getValue(), method.getParameterTypes()[0]));
             }
         }

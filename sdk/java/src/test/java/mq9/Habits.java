@@ -65,14 +65,13 @@ final class Habits {
     private static void lockOfTheClientIsNoStall() {
         Monitor monitor = new Monitor(null);
         Thread item = new Thread(() -> monitor.read(() -> true));
-        monitor.change(
-                () -> {
-                    item.start();
-                    while (item.getState() != Thread.State.WAITING) {
-                        Thread.yield();
-                    }
-                    check(Branches.isBusy(item), "the thread counts as stuck");
-                });
+        monitor.change(() -> {
+            item.start();
+            while (item.getState() != Thread.State.WAITING) {
+                Thread.yield();
+            }
+            check(Branches.isBusy(item), "the thread counts as stuck");
+        });
     }
 
     public static void main(String[] arguments) throws IOException {
@@ -123,25 +122,22 @@ final class Habits {
     private static void subtasks(Client client) throws IOException {
         client.agent("Habits Child", "").work(task -> task.input(Ticket.class));
         client.agent("Habits Parent", "")
-                .work(
-                        task -> {
-                            Map<String, Object> fields =
-                                    new TreeMap<>(
-                                            task.snapshot(Boolean.class) == null
-                                                    ? String::compareTo
-                                                    : (a, b) -> b.compareTo(a));
-                            fields.putAll(
-                                    Map.of(
-                                            "subject",
-                                            "passed on",
-                                            "files",
-                                            task.input(Ticket.class).files()));
-                            Ticket result = task.call("Habits Child", fields, Ticket.class);
-                            task.save(true);
-                            return task.ask("Drop it?", Boolean.class, new AskOptions())
-                                    ? null
-                                    : result;
-                        });
+                .work(task -> {
+                    Map<String, Object> fields =
+                            new TreeMap<>(
+                                    task.snapshot(Boolean.class) == null
+                                            ? String::compareTo
+                                            : (a, b) -> b.compareTo(a));
+                    fields.putAll(
+                            Map.of(
+                                    "subject",
+                                    "passed on",
+                                    "files",
+                                    task.input(Ticket.class).files()));
+                    Ticket result = task.call("Habits Child", fields, Ticket.class);
+                    task.save(true);
+                    return task.ask("Drop it?", Boolean.class, new AskOptions()) ? null : result;
+                });
         Mq9File file =
                 Mq9File.of(new ByteArrayInputStream(Bytes.utf8("text")))
                         .withName("a\".txt")
@@ -438,11 +434,9 @@ final class Habits {
             checkEqual("NO_KEY", failureOf(() -> new SendItem(box, "x", sealed)).code());
             String bareKey = KEY.split("mq9key_")[1];
             Mq9Exception wrongKey =
-                    failureOf(
-                            () ->
-                                    Mq9.connect(
-                                            System.getenv("MQ9_URL"),
-                                            new ConnectOptions().key(bareKey)));
+                    failureOf(() ->
+                            Mq9.connect(
+                                    System.getenv("MQ9_URL"), new ConnectOptions().key(bareKey)));
             check(
                     wrongKey.text().contains("line 1") && !wrongKey.text().contains(bareKey),
                     "the error shows the key");

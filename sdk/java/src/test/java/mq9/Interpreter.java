@@ -384,15 +384,14 @@ final class Interpreter {
         Semaphore permits = new Semaphore(limit);
         List<Callable<String>> branches = new ArrayList<>();
         for (Fields child : children) {
-            branches.add(
-                    () -> {
-                        permits.acquire();
-                        try {
-                            return branch(child);
-                        } finally {
-                            permits.release();
-                        }
-                    });
+            branches.add(() -> {
+                permits.acquire();
+                try {
+                    return branch(child);
+                } finally {
+                    permits.release();
+                }
+            });
         }
         if (!program.text("disorder").equals("threads")) {
             joinAll(task.executor(), branches);

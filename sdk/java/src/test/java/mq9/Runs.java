@@ -139,11 +139,8 @@ final class Runs implements WorkFunction {
                 StepFunction<Object, Exception> code = () -> act(request.id(), requests);
                 task.executor()
                         .execute(
-                                new FutureTask<>(
-                                        () ->
-                                                name.isEmpty()
-                                                        ? code.call()
-                                                        : task.branch(name, code)));
+                                new FutureTask<>(() ->
+                                        name.isEmpty() ? code.call() : task.branch(name, code)));
                 result = Map.of("$record", Map.of());
             }
             case "step" ->
@@ -209,11 +206,10 @@ final class Runs implements WorkFunction {
     private static Object race(RunningTask task, List<Object> signals) {
         List<CompletableFuture<Object>> waits =
                 signals.stream()
-                        .map(
-                                name ->
-                                        CompletableFuture.supplyAsync(
-                                                () -> task.waitFor((String) name, Object.class),
-                                                task.executor()))
+                        .map(name ->
+                                CompletableFuture.supplyAsync(
+                                        () -> task.waitFor((String) name, Object.class),
+                                        task.executor()))
                         .toList();
         return signals.get(task.first("race", waits));
     }

@@ -43,17 +43,16 @@ final class Simulations {
         for (String point : List.of("hotel", "rest", "paid", "Fly?", "airline")) {
             List<String> effects = new ArrayList<>();
             Simulation simulation =
-                    new Simulation(
-                            task -> {
-                                task.onAbort("cancel hotel", () -> effects.add("canceled"));
-                                task.step("hotel", () -> effects.add("booked"));
-                                task.sleep("rest", DAY);
-                                task.waitFor("paid", Integer.class, DAY, 0);
-                                task.approve("Fly?");
-                                task.call("airline", "seat", String.class);
-                                task.step("mail", () -> effects.add("mailed"));
-                                return null;
-                            });
+                    new Simulation(task -> {
+                        task.onAbort("cancel hotel", () -> effects.add("canceled"));
+                        task.step("hotel", () -> effects.add("booked"));
+                        task.sleep("rest", DAY);
+                        task.waitFor("paid", Integer.class, DAY, 0);
+                        task.approve("Fly?");
+                        task.call("airline", "seat", String.class);
+                        task.step("mail", () -> effects.add("mailed"));
+                        return null;
+                    });
             simulation.answer("Fly?", true).subtask("airline", "7A").cancelAt(point);
             checkEqual("canceled", simulation.run("go").state());
             checkEqual(point + "[booked, canceled]", point + effects);
@@ -62,16 +61,13 @@ final class Simulations {
 
     private static void lateAnswers() {
         Simulation simulation =
-                new Simulation(
-                        task -> {
-                            try {
-                                return task.timeout(
-                                        "review", DAY, () -> task.ask("Who?", String.class));
-                            } catch (TimeoutExpiredException late) {
-                                return task.ask(
-                                        "Who?", String.class, new AskOptions().timeout(DAY));
-                            }
-                        });
+                new Simulation(task -> {
+                    try {
+                        return task.timeout("review", DAY, () -> task.ask("Who?", String.class));
+                    } catch (TimeoutExpiredException late) {
+                        return task.ask("Who?", String.class, new AskOptions().timeout(DAY));
+                    }
+                });
         Object soon = new Simulation.After(DAY.dividedBy(2), "soon");
         Object late = new Simulation.After(DAY.multipliedBy(2), "late");
         checkEqual("soon", simulation.answer("Who?", soon).run("go").result(String.class));
@@ -81,14 +77,13 @@ final class Simulations {
 
     private static void lateSignals() {
         Simulation simulation =
-                new Simulation(
-                        task -> {
-                            int reminders = 0;
-                            while (task.waitFor("paid", Integer.class, DAY, 0) == 0) {
-                                reminders++;
-                            }
-                            return reminders;
-                        });
+                new Simulation(task -> {
+                    int reminders = 0;
+                    while (task.waitFor("paid", Integer.class, DAY, 0) == 0) {
+                        reminders++;
+                    }
+                    return reminders;
+                });
         simulation.signal("paid", new Simulation.After(Duration.ofHours(60), 20));
         checkEqual(2, simulation.run("go").result(Integer.class));
         checkEqual(2L, simulation.runWithCrashes("go").elapsed().toDays());
@@ -113,12 +108,11 @@ final class Simulations {
 
     private static void timeoutOfASlowThread() {
         Simulation simulation =
-                new Simulation(
-                        task -> {
-                            FutureTask<String> seat = new FutureTask<>(() -> seatInADay(task));
-                            new SlowThread(seat).start();
-                            return seat.get();
-                        });
+                new Simulation(task -> {
+                    FutureTask<String> seat = new FutureTask<>(() -> seatInADay(task));
+                    new SlowThread(seat).start();
+                    return seat.get();
+                });
         simulation.signal("seat", new Simulation.After(DAY.multipliedBy(3), "7A"));
         Simulation.Outcome outcome = simulation.run("go");
         checkEqual("none", outcome.result(String.class));
@@ -137,11 +131,10 @@ final class Simulations {
         AtomicInteger charges = new AtomicInteger();
         AtomicInteger mails = new AtomicInteger();
         Simulation simulation =
-                new Simulation(
-                        task -> {
-                            mails.incrementAndGet();
-                            return task.step("charge", Integer.class, charges::incrementAndGet);
-                        });
+                new Simulation(task -> {
+                    mails.incrementAndGet();
+                    return task.step("charge", Integer.class, charges::incrementAndGet);
+                });
         CrashReport report =
                 simulation.crashReport("go", Map.of("charges", charges::get, "mails", mails::get));
         checkEqual(
@@ -171,22 +164,20 @@ final class Simulations {
     private static void errorUsesTheAttemptsOfItsStep() {
         AtomicInteger tries = new AtomicInteger();
         Simulation simulation =
-                new Simulation(
-                        task -> {
-                            try {
-                                return task.step(
-                                        "parse",
-                                        String.class,
-                                        new StepOptions().attempts(3).retryErrors(true),
-                                        () -> {
-                                            throw new AssertionError(
-                                                    "try " + tries.incrementAndGet());
-                                        });
-                            } catch (Mq9Exception.TaskFailed failure) {
-                                task.sleep("forces a replay", DAY);
-                                return failure.getCause().toString();
-                            }
-                        });
+                new Simulation(task -> {
+                    try {
+                        return task.step(
+                                "parse",
+                                String.class,
+                                new StepOptions().attempts(3).retryErrors(true),
+                                () -> {
+                                    throw new AssertionError("try " + tries.incrementAndGet());
+                                });
+                    } catch (Mq9Exception.TaskFailed failure) {
+                        task.sleep("forces a replay", DAY);
+                        return failure.getCause().toString();
+                    }
+                });
         checkEqual("java.lang.AssertionError: try 3", simulation.run("go").result(String.class));
     }
 
@@ -261,22 +252,18 @@ final class Simulations {
     private static void fallbackWithoutAnAgent() {
         String translator = Mq9.capability("translate a letter");
         Simulation simulation =
-                new Simulation(
-                        task -> {
-                            try {
-                                return task.call(
-                                        translator,
-                                        "hallo",
-                                        String.class,
-                                        new SendOptions().name("first"));
-                            } catch (Mq9Exception.NotFound none) {
-                                return task.call(
-                                        Mq9.capability("ask a person"),
-                                        "hallo",
-                                        String.class,
-                                        new SendOptions().name("second"));
-                            }
-                        });
+                new Simulation(task -> {
+                    try {
+                        return task.call(
+                                translator, "hallo", String.class, new SendOptions().name("first"));
+                    } catch (Mq9Exception.NotFound none) {
+                        return task.call(
+                                Mq9.capability("ask a person"),
+                                "hallo",
+                                String.class,
+                                new SendOptions().name("second"));
+                    }
+                });
         simulation
                 .subtask(translator, Simulation.NO_AGENT, "too late")
                 .subtask("ask a person", "hello");
@@ -286,17 +273,15 @@ final class Simulations {
     private static void stepsInThreads() {
         AtomicInteger modelCalls = new AtomicInteger();
         Simulation simulation =
-                new Simulation(
-                        task -> {
-                            List<CompletableFuture<Draft>> drafts = new ArrayList<>();
-                            for (String topic : List.of("a", "b", "c")) {
-                                drafts.add(
-                                        CompletableFuture.supplyAsync(
-                                                () -> write(topic, modelCalls), task.executor()));
-                            }
-                            return String.join(
-                                    "", drafts.stream().map(each -> each.join().text).toList());
-                        });
+                new Simulation(task -> {
+                    List<CompletableFuture<Draft>> drafts = new ArrayList<>();
+                    for (String topic : List.of("a", "b", "c")) {
+                        drafts.add(
+                                CompletableFuture.supplyAsync(
+                                        () -> write(topic, modelCalls), task.executor()));
+                    }
+                    return String.join("", drafts.stream().map(each -> each.join().text).toList());
+                });
         checkEqual("abc", simulation.runWithCrashes("go").result(String.class));
         checkEqual(3, modelCalls.get());
     }
@@ -314,15 +299,14 @@ final class Simulations {
     /** The signal has another type, and nobody answers. */
     private static void deadlines() {
         Simulation simulation =
-                new Simulation(
-                        task -> {
-                            int paid = task.waitFor("paid", Integer.class, DAY, 0);
-                            return paid
-                                    + task.ask(
-                                            "Remind?",
-                                            String.class,
-                                            new AskOptions().timeout(DAY).defaultAnswer(" late"));
-                        });
+                new Simulation(task -> {
+                    int paid = task.waitFor("paid", Integer.class, DAY, 0);
+                    return paid
+                            + task.ask(
+                                    "Remind?",
+                                    String.class,
+                                    new AskOptions().timeout(DAY).defaultAnswer(" late"));
+                });
         checkEqual(
                 "0 late",
                 simulation.signal("paid", Map.of("euros", 2)).run("go").result(String.class));
@@ -332,17 +316,16 @@ final class Simulations {
         List<String> effects = new ArrayList<>();
         IOException failure = new IOException("no flight");
         Simulation simulation =
-                new Simulation(
-                        task -> {
-                            task.onAbort("cancel hotel", () -> effects.add("canceled"));
-                            task.step("hotel", () -> effects.add("booked"));
-                            task.step(
-                                    "flight",
-                                    () -> {
-                                        throw failure;
-                                    });
-                            return null;
-                        });
+                new Simulation(task -> {
+                    task.onAbort("cancel hotel", () -> effects.add("canceled"));
+                    task.step("hotel", () -> effects.add("booked"));
+                    task.step(
+                            "flight",
+                            () -> {
+                                throw failure;
+                            });
+                    return null;
+                });
         Simulation.Outcome outcome = simulation.runWithCrashes("go");
         checkEqual(List.of("booked", "canceled"), effects);
         try {
@@ -355,18 +338,17 @@ final class Simulations {
     private static void caughtEnd() {
         AtomicInteger payments = new AtomicInteger();
         Simulation simulation =
-                new Simulation(
-                        task -> {
-                            boolean isApproved = true;
-                            try {
-                                isApproved = task.ask("Pay?", Boolean.class);
-                            } catch (Error swallowed) {
-                                // Some frameworks catch everything.
-                            }
-                            return isApproved
-                                    ? task.step("pay", Integer.class, payments::incrementAndGet)
-                                    : 0;
-                        });
+                new Simulation(task -> {
+                    boolean isApproved = true;
+                    try {
+                        isApproved = task.ask("Pay?", Boolean.class);
+                    } catch (Error swallowed) {
+                        // Some frameworks catch everything.
+                    }
+                    return isApproved
+                            ? task.step("pay", Integer.class, payments::incrementAndGet)
+                            : 0;
+                });
         checkEqual(0, simulation.answer("Pay?", false).run("go").result(Integer.class));
         checkEqual(0, payments.get());
     }
