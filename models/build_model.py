@@ -42,6 +42,9 @@ LENGTH = np.float32(1.12)
 START, END, UNKNOWN, MASK = 0, 2, 3, 250_001  # rows of the published table
 
 constants.HF_HUB_DISABLE_TELEMETRY = True  # mq9 sends no telemetry, also not while it is installed
+# A huge timeout stands for none. httpcore2 2.19 passes it to epoll, whose limit is 24 days.
+constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, 86_400)
+constants.HF_HUB_DOWNLOAD_TIMEOUT = min(constants.HF_HUB_DOWNLOAD_TIMEOUT, 86_400)
 
 
 def download(name: str) -> Path:

@@ -31,6 +31,8 @@ SHA256: Final = "afdb6f1a0e45b715d0bb9b11772f032c399babd23bfc31fed1c170afc848bdb
 # A download that gets no chunk for this time has failed. The library would try for minutes.
 STALLED_S: Final = 10.0
 _CHUNK_BYTES: Final = 64 * 1024
+# A huge timeout stands for none. httpcore2 2.19 passes it to epoll, whose limit is 24 days.
+_TIMEOUT_S_MAX: Final = 86_400
 
 ADVICE: Final = (
     "agents are found by keywords until the download works. Without internet access, copy the "
@@ -51,6 +53,8 @@ def download() -> Path:
     constants.HF_HUB_DISABLE_TELEMETRY = True
     # the default of 10 MB would hide the progress of a slow download
     constants.DOWNLOAD_CHUNK_SIZE = _CHUNK_BYTES
+    constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, _TIMEOUT_S_MAX)
+    constants.HF_HUB_DOWNLOAD_TIMEOUT = min(constants.HF_HUB_DOWNLOAD_TIMEOUT, _TIMEOUT_S_MAX)
     return Path(hf_hub_download(REPOSITORY, NAME, revision=REVISION))
 
 

@@ -212,6 +212,14 @@ def test_download_stalls_only_without_progress(model_hub: Hub) -> None:
 
 
 @pytest.mark.slow
+def test_download_accepts_huge_timeouts(model_hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HF_HUB_ETAG_TIMEOUT", "1500000000")
+    monkeypatch.setenv("HF_HUB_DOWNLOAD_TIMEOUT", "1500000000")
+    model = Path(run_python("-m", "mq9.registry.hub").stdout.strip())
+    assert model.read_bytes() == model_hub.content
+
+
+@pytest.mark.slow
 def test_make_run_fetches_the_model_once(model_hub: Hub, tmp_path: Path) -> None:
     fetch = ("-m", "mq9.cli.servers.fetch_model", "--port", "4333")
     assert "downloading the search model" in run_python(*fetch).stderr
