@@ -2,7 +2,7 @@
 # make test     install into .venv and run the tests
 # make help     list all targets
 #
-# This needs only make and Python 3.11 or newer. PYTHON=... selects another Python, VENV=... another
+# This needs only make and Python 3.14 or newer. PYTHON=... selects another Python, VENV=... another
 # environment. ARGS=... adds arguments for the program:
 #
 #   make run ARGS="--port 4333"
@@ -176,7 +176,7 @@ coverage: $(VENV)/.installed-dev ## run the tests and measure the coverage
 	$(BIN)/python -m coverage report
 
 pythons: ## run the tests with every supported Python version that is installed
-	@for version in 3.11 3.12 3.13 3.14; do \
+	@for version in 3.14 3.15; do \
 		if python$$version --version >/dev/null 2>&1; then \
 			$(MAKE) test PYTHON=python$$version VENV=.venv-$$version || exit 1; \
 		else echo "python$$version is not installed"; fi; \
@@ -202,7 +202,7 @@ dist: $(DEV) ## build the packages of a release, in dist/
 	$(BIN)/python -m scripts.dist $(ARGS)
 
 UPGRADE := --upgrade
-COMPILE := $(BIN)/uv pip compile --universal --python-version 3.11 $(UPGRADE) --no-header --no-annotate --no-emit-index-url --quiet
+COMPILE := $(BIN)/uv pip compile --universal --python-version 3.14 $(UPGRADE) --no-header --no-annotate --no-emit-index-url --quiet
 
 # It does not need the pinned environment, whose installation fails while the pins contradict pyproject.toml.
 lock: $(VENV)/.installed ## update the pinned packages of the image and of development; UPGRADE= changes only what pyproject.toml requires

@@ -198,7 +198,8 @@ class Load:
                 "bench.broker needs a C compiler for its load generator (Debian: apt-get install gcc libc6-dev)"
             )
         self.program = directory / "load"
-        subprocess.run([compiler, "-O2", "-o", self.program, HERE / "load.c"], check=True)
+        command = [compiler, "-std=gnu23", "-O2", "-o", str(self.program), str(HERE / "load.c")]
+        subprocess.run(command, check=True)
 
     def run(self, *arguments: object, seconds: float, pids: Iterable[int] = ()) -> dict[str, Any]:
         """One measurement, as load.c prints it. `pids` are those of the servers."""

@@ -19,9 +19,9 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: actions/setup-node@v6
         with:
-          node-version: "22"
+          node-version: "26"
       - name: Install the newest callers, and run them
         run: make long PART=adapters ARGS=tests/integrations/a2a/test_real_callers.py STRICT_SKIPS=1

@@ -37,8 +37,8 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: actions/setup-node@v6
         with:
-          node-version: "20"
+          node-version: "26"
       - run: make --keep-going types-native site-search

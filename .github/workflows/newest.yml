@@ -37,9 +37,9 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: actions/setup-node@v6
         with:
-          node-version: "22"
+          node-version: "26"
       - name: Run the examples, with a kill after each call
         run: make long PART="$PART" ARGS="$TESTS" STRICT_SKIPS=1

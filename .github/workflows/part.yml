@@ -22,7 +22,7 @@ jobs:
     timeout-minutes: 180
     container:
       # Debian 12 with Rust: scripts/system-packages names the packages of Debian.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Tests mount small disks, create network namespaces, and kill the parents of processes.
       options: --privileged --init
     env:
@@ -35,11 +35,11 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache: false  # it needs a module at the top of the repository
       - uses: actions/setup-node@v6
         with:
-          node-version: "20"
+          node-version: "26"
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
@@ -47,8 +47,11 @@ jobs:
       - name: Install the tools of the tests
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          apt-get update -qq
-          apt-get install -y -qq --no-install-recommends python3-dev python3-venv openjdk-17-jdk-headless maven
+          micromamba create --yes --prefix /opt/tools --override-channels --channel conda-forge \
+            "python=$(cat .python-version)" openjdk=25 gcc=16 gxx=16
+          maven=https://repo.maven.apache.org/maven2/org/apache/maven/apache-maven/3.10.3/apache-maven-3.10.3-bin.tar.gz
+          curl --fail --silent --show-error "$maven" | tar --extract --gzip --directory /opt
+          printf '%s\n' /opt/tools/bin /opt/apache-maven-3.10.3/bin >>"$GITHUB_PATH"
           rustup component add clippy rustfmt
           scripts/system-packages "$PART"
       - name: Check

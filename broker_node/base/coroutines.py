@@ -119,7 +119,7 @@ class _Results:
             resume, self._resume = self._resume, None
             resume()
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         if _thread.runner is not None:
             self._resume = _thread.runner.resume
             yield

@@ -26,7 +26,7 @@ from mq9.common.base.shares import Shares
 from mq9.common.config.limits import SCAN_ROWS, SCANS_MAX, SCANS_PER_CONNECTION_MAX, SCANS_S
 from mq9.errors import Mq9Error, NotLoaded, error
 
-Scan = Generator[int | NotLoaded, None, None]
+Scan = Generator[int | NotLoaded]
 Fail = Callable[[Mq9Error], None]
 User = str | int  # an account, or a connection without one
 

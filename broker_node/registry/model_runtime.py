@@ -9,7 +9,7 @@ from collections.abc import Callable
 from importlib.util import find_spec
 from typing import Final
 
-MISSING: Final = "onnxruntime is not installed (mq9[server] includes it with Python 3.11 to 3.14)"
+MISSING: Final = "onnxruntime is not installed (mq9[server] includes it with Python 3.14)"
 EMBEDDINGS: Final = ("minilm", "blend")  # the values of the setting that need it
 
 

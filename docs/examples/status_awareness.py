@@ -47,7 +47,7 @@ async def work(url: str, board: str, name: str) -> None:
                 await worker.agent_register(card)
 
 
-async def statuses(url: str, board: str) -> AsyncGenerator[dict[str, Any], None]:
+async def statuses(url: str, board: str) -> AsyncGenerator[dict[str, Any]]:
     """A dashboard: the stored statuses, then new ones. Any NATS client can subscribe to a mailbox."""
     connection = await nats.connect(url)
     try:

@@ -254,7 +254,7 @@ class AgentTools:
                 shown(f"{failure.text}; {hint}" if hint else failure.text)
             ) from failure
 
-    async def arrivals(self, remind_s: Sequence[float] = REMIND_S) -> AsyncGenerator[int, None]:
+    async def arrivals(self, remind_s: Sequence[float] = REMIND_S) -> AsyncGenerator[int]:
         """How many messages the model has not read: now, and each time when more have arrived.
 
         A host can drop an event without an error. So the number is repeated after each of the

@@ -191,7 +191,7 @@ class MetaClient:
         *,
         silence_s: float = 3.0,
         begins_full: bool = False,
-    ) -> AsyncGenerator[meta.Delta, None]:
+    ) -> AsyncGenerator[meta.Delta]:
         """Yield the changes of the view without end.
 
         The watch continues with another node if one ends the stream or is silent for `silence_s`.
@@ -211,7 +211,7 @@ class MetaClient:
 
     async def _watch_one_node(
         self, request: meta.WatchRequest, silence_s: float
-    ) -> AsyncGenerator[meta.Delta, None]:
+    ) -> AsyncGenerator[meta.Delta]:
         """Yield the changes of one stream, and choose the next node at its end."""
         destination = self._search.destination
         try:

@@ -18,9 +18,7 @@ from mq9.testing.server import MemoryServer
 
 Run = Callable[[str], Any]
 
-HEADERS: Final = {"text": "from __future__ import annotations"}
-if sys.version_info >= (3, 14):
-    HEADERS["lazy"] = ""
+HEADERS: Final = {"text": "from __future__ import annotations", "lazy": ""}
 
 PROGRAM: Final = """
 import functools, wsgiref
@@ -88,12 +86,11 @@ FAILING: Final = {
     "field of an answer": "def work(item: Item, task): task.ask('Which?', type=Invoice)",
     "field of a signal": "def work(item: Item, task): task.wait_for('paid', type=Invoice)",
 }
-if sys.version_info >= (3, 12):
-    WORKING["alias"] = "type Order = Item\ndef work(item: Order): return [item.count]"
-    WORKING["generic"] = (
-        "def same[T](x: T) -> T: return x\ndef work[T: Item](x: T, task): return task.step('s', same, [x.count])"
-    )
-    FAILING["alias"] = "type Prices = list[Decimal]\ndef work(item: Prices): ..."
+WORKING["alias"] = "type Order = Item\ndef work(item: Order): return [item.count]"
+WORKING["generic"] = (
+    "def same[T](x: T) -> T: return x\ndef work[T: Item](x: T, task): return task.step('s', same, [x.count])"
+)
+FAILING["alias"] = "type Prices = list[Decimal]\ndef work(item: Prices): ..."
 if sys.version_info >= (3, 15):
     WORKING["lazy import"] = (
         "lazy from collections.abc import Mapping\ndef work(x: Mapping[str, int]): return [x['count']]"

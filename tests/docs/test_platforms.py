@@ -44,17 +44,16 @@ TARGETS = {
     "Linux on x86-64": Target("x86_64-manylinux_2_28"),
     "Linux on ARM": Target("aarch64-manylinux_2_28"),
     "macOS 14 or later on Apple silicon": Target("aarch64-apple-darwin", "14.0"),
-    "macOS 13 on Apple silicon": Target("aarch64-apple-darwin", "13.0"),
     "macOS 13 or later on Intel": Target("x86_64-apple-darwin", "13.0"),
     "Windows on x86-64, client only": Target("x86_64-pc-windows-msvc", extra="sealed"),
 }
 
 
-def documented_pythons() -> dict[str, tuple[str, str]]:
-    """The oldest and the newest Python of each platform in the manual."""
+def documented_pythons() -> dict[str, list[str]]:
+    """The versions of Python for each platform in the manual."""
     section = (ROOT / "docs/start/install.md").read_text().partition("## Supported platforms")[2]
-    rows = re.findall(r"^\| ([^|]+) \| (3\.\d+) to (3\.\d+) \|", section, re.MULTILINE)
-    return {system: (oldest, newest) for system, oldest, newest in rows}
+    rows = re.findall(r"^\| ([^|]+) \| (3\.[\d., ]+) \|", section, re.MULTILINE)
+    return {system: versions.split(", ") for system, versions in rows}
 
 
 def uv(*arguments: str, stdin: str = "", **variables: str) -> str:
@@ -98,7 +97,7 @@ def test_each_platform_of_the_manual_has_wheels():
 def test_plain_installation_on_a_mac_chooses_wheels():
     """The latest versions of these packages have none for it."""
     target = TARGETS["macOS 13 or later on Intel"]
-    plain, wheels = resolved(target, "3.13"), resolved(target, "3.13", *ONLY_WHEELS)
+    plain, wheels = resolved(target, "3.14"), resolved(target, "3.14", *ONLY_WHEELS)
     for package in ("cryptography", "google-re2"):
         assert plain[package] == wheels[package]
 

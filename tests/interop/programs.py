@@ -91,7 +91,7 @@ PROGRAMS = (
         "nats.c",
         "c",
         ("gcc",),
-        build=(("gcc", "-Wall", "-Wextra", "-O1", "-o", "{build}/suite", "suite.c", "-lnats"),),
+        build=(("gcc", "-std=gnu23", "-Wall", "-Wextra", "-O1", "-o", "{build}/suite", "suite.c", "-lnats"),),
         command=("{build}/suite",),
         needs=_missing_nats_c,
     ),

@@ -21,6 +21,7 @@ def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
     subprocess.run(
         [
             compiler,
+            "-std=gnu23",
             "-shared",
             "-fPIC",
             "-O1",

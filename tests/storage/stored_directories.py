@@ -46,9 +46,7 @@ def unpack_fixture(name: str, directory: Path) -> None:
 def unpack(name: str, directory: Path) -> None:
     """Extract the fixture of a release."""
     with tarfile.open(FIXTURES / f"{name}.tar.xz") as archive:
-        # The argument `filter` needs Python 3.11.4, and Debian 12 has 3.11.2.
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
-        archive.extractall(directory)  # noqa: S202  # our own fixture
+        archive.extractall(directory, filter="data")
 
 
 def pack(name: str, directory: Path, *folders: str) -> None:

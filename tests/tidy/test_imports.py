@@ -290,7 +290,7 @@ def test_libraries_are_those_of_the_layer() -> None:
         (source, top)
         for source, module in _imports()
         if (top := module.partition(".")[0]) not in (*CODE, *LIBRARIES[RANKS[_rule(source)]])
-        and top not in (*sys.stdlib_module_names, "annotationlib")  # from Python 3.14 on
+        and top not in sys.stdlib_module_names
     ]
     assert not wrong
 

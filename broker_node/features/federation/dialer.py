@@ -276,7 +276,7 @@ async def _first_line(reader: asyncio.StreamReader) -> bytes:
     return b""
 
 
-async def _frames(reader: asyncio.StreamReader) -> AsyncGenerator[replies.ServerFrame, None]:
+async def _frames(reader: asyncio.StreamReader) -> AsyncGenerator[replies.ServerFrame]:
     """Yield the NATS frames of a connection until it ends."""
     parser = replies.ReplyParser()
     incomplete = 0  # the bytes that were read since the last complete frame

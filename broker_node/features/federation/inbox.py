@@ -81,7 +81,7 @@ _marks: Final = msgspec.msgpack.Decoder(Mark)
 
 # A generator that yields a function for each wait. It continues when that function calls its
 # `done`. An error that `done` gets is raised at the `yield`.
-_Steps = Generator[Callable[[Done], object], None, None]
+_Steps = Generator[Callable[[Done], object]]
 
 
 class Shipment(msgspec.Struct, array_like=True, frozen=True):

@@ -19,7 +19,7 @@ AddressOrAll = Annotated[
 ]
 
 
-async def find_mailboxes(client: Client, **fields: object) -> AsyncGenerator[dict[str, Any], None]:
+async def find_mailboxes(client: Client, **fields: object) -> AsyncGenerator[dict[str, Any]]:
     """Yield the mailboxes of all pages of MAILBOX.LS with these fields."""
     after = None
     while True:

@@ -17,7 +17,7 @@ from mq9.client.consumers.patterns import matching_addresses
 from mq9.client.data.message import Message
 from mq9.errors import Forbidden, Mq9Error, NotFound
 
-Messages = AsyncGenerator[tuple[str, Message], None]  # each with the address of its mailbox
+Messages = AsyncGenerator[tuple[str, Message]]  # each with the address of its mailbox
 
 
 class _Delivery(NamedTuple):

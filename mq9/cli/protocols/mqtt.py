@@ -33,7 +33,7 @@ Owner = Annotated[str | None, option("--of", metavar="USER", help="Only sessions
 
 async def _sessions(
     client: Client, text: str | None, owner: str | None
-) -> AsyncGenerator[dict[str, Any], None]:
+) -> AsyncGenerator[dict[str, Any]]:
     """Yield the sessions whose client id contains `text`, only those of `owner` if it is given."""
     queues = find_mailboxes(client, prefix=_QUEUE_PREFIX, contains=text, all=True)
     async with aclosing(queues):

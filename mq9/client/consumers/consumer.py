@@ -336,7 +336,7 @@ class Consumer:
             )
             warnings.warn(text, RuntimeWarning, stacklevel=1)
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         if self._function is None:
             reason = (
                 "use `async for message in client.consume(...)`, "

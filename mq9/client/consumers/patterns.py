@@ -26,7 +26,7 @@ log = logging.getLogger("mq9.client")
 
 async def matching_addresses(
     client: CommandClient, pattern: str
-) -> AsyncGenerator[list[str], None]:
+) -> AsyncGenerator[list[str]]:
     """Yield the addresses that match a pattern, again and again.
 
     Only the first request raises its error. After a later failure, the last list is repeated.

@@ -6,7 +6,6 @@ They are arguments that do not fit its signature, and a missing `await`.
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import Callable, Coroutine
 from functools import wraps
 from typing import Any, TypeVar, cast
@@ -51,17 +50,8 @@ def awaited(method: AsyncMethod) -> AsyncMethod:
         return coroutine
 
     if inspect.iscoroutinefunction(method):
-        _mark_as_async(call)
+        inspect.markcoroutinefunction(call)  # for `unittest.mock` and agent frameworks
     return cast("AsyncMethod", call)
-
-
-def _mark_as_async(function: Callable[..., Any]) -> None:
-    """Let `unittest.mock` and agent frameworks see that the function returns a coroutine."""
-    if sys.version_info >= (3, 12):
-        inspect.markcoroutinefunction(function)
-    else:  # Python 3.11 creates a coroutine with an instruction, so the flag only describes it.
-        code = function.__code__
-        function.__code__ = code.replace(co_flags=code.co_flags | inspect.CO_COROUTINE)
 
 
 def _note_wrong_arguments(owner: object, failure: TypeError) -> None:

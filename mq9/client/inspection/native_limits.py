@@ -84,7 +84,7 @@ def _deadlines_of(coroutine: Any) -> Iterator[float]:
         return
     is_of_asyncio = frame.f_globals.get("__name__") == "asyncio.tasks"
     if is_of_asyncio and (handle := frame.f_locals.get("timeout_handle")):
-        yield handle.when()  # of `wait`, and of `wait_for` in Python 3.11
+        yield handle.when()  # of `wait`
     yield from _deadlines_held_by(coroutine)
 
 

@@ -176,15 +176,6 @@ class Survey:
             each for task in self._seen if isinstance(task, asyncio.Task) for each in _held_by(task)
         )
         times = [each.when() for each in active_timeouts(held)]
-        calls = (
-            each
-            for each in self._frames
-            if (_package(each), each.f_code.co_name) == ("asyncio", "wait_for")
-        )
-        # Python 3.11
-        times += [
-            handle.when() for each in calls if (handle := each.f_locals.get("timeout_handle"))
-        ]
         return [each for each in times if each is not None]
 
     def holds_resources(self) -> bool:
@@ -263,9 +254,8 @@ def may_have_callbacks(
     ready = getattr(loop, "_ready", None)
     if ready is None:
         return if_unknown
-    # Other threads add to the queue. Before Python 3.12, a handle has no `get_context`.
-    handles = reversed(tuple(ready))
-    return any(each._context.get(variable) is value for each in handles)  # noqa: SLF001
+    handles = reversed(tuple(ready))  # a copy, because other threads add to the queue
+    return any(each.get_context().get(variable) is value for each in handles)
 
 
 def due_tasks(
@@ -275,7 +265,7 @@ def due_tasks(
     owners = (
         getattr(each._callback, "__self__", None)  # noqa: SLF001  # asyncio has no getter
         for each in tuple(getattr(loop, "_ready", ()))
-        if each._context.get(variable) is value  # noqa: SLF001  # none before Python 3.12
+        if each.get_context().get(variable) is value
     )
     return [each for each in owners if isinstance(each, asyncio.Task)]
 

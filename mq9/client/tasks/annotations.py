@@ -21,7 +21,7 @@ def union_members(kind: Any) -> Iterator[Any]:
             kind = get_args(kind)[0]
         elif hasattr(kind, "__supertype__"):  # NewType
             kind = kind.__supertype__
-        elif type(kind).__name__ == "TypeAliasType":  # `type City = str`, from Python 3.12
+        elif type(kind).__name__ == "TypeAliasType":  # `type City = str`
             kind = _value_of(kind)
         else:
             break

@@ -1,14 +1,14 @@
 """Reads single annotations of the functions of a program. No IO.
 
 The other annotations often need names that exist only for type checkers, so they must stay
-unevaluated. They are text with `from __future__ import annotations`. Without it, Python 3.14
+unevaluated. They are text with `from __future__ import annotations`. Without it, Python
 evaluates all of them as soon as somebody reads one.
 """
 
 from __future__ import annotations
 
 import inspect
-import sys
+from annotationlib import Format, get_annotations
 from collections.abc import Callable
 from functools import partial
 from types import SimpleNamespace
@@ -20,14 +20,8 @@ IMPORT_ADVICE: Final = (
     "mq9 converts values to this type, so import it in the module, outside of `if TYPE_CHECKING`"
 )
 
-if sys.version_info >= (3, 14):
-    from annotationlib import Format, get_annotations
-
-    signature_of = partial(inspect.signature, annotation_format=Format.FORWARDREF)
-    annotations_of = partial(get_annotations, format=Format.FORWARDREF)
-else:
-    signature_of = inspect.signature
-    annotations_of = inspect.get_annotations
+signature_of = partial(inspect.signature, annotation_format=Format.FORWARDREF)
+annotations_of = partial(get_annotations, format=Format.FORWARDREF)
 
 
 def resolve(annotation: Any, function: Callable[..., Any]) -> Any:

@@ -11,7 +11,7 @@ number of objects that it examines. So a server has two kinds:
   Near the memory limit of the process, any pause is.
 
 A young collection examines about 16,000 objects at most. Survivors are frozen after each collection
-of generation 1 or 2. That works with the three generations of Python 3.11 to 3.13 and from 3.14.5,
+of generation 1 or 2. That works with the three generations from Python 3.14.5 on,
 and with the incremental collector of 3.14.0 to 3.14.4, whose increments are generation 1, and which
 never collects generation 2 by itself.
 

@@ -317,7 +317,7 @@ class AgentHandler(RequestHandler):
     @validate_request_params
     async def on_message_send_stream(
         self, params: SendMessageRequest, context: ServerCallContext
-    ) -> AsyncGenerator[Event, None]:
+    ) -> AsyncGenerator[Event]:
         async for event in self._agent.stream(
             params,
             context.user.user_name,
@@ -329,7 +329,7 @@ class AgentHandler(RequestHandler):
     @validate_request_params
     async def on_subscribe_to_task(
         self, params: SubscribeToTaskRequest, context: ServerCallContext
-    ) -> AsyncGenerator[Event, None]:
+    ) -> AsyncGenerator[Event]:
         until_question = is_0_3(context.state.get("headers", {}))
         async for event in self._agent.subscribe(
             params.id, context.user.user_name, until_question=until_question

@@ -40,8 +40,8 @@ class LiveOutput:
         self._is_shown = False  # The caller has chunks that nothing has replaced.
 
     async def merge(
-        self, changes: AsyncGenerator[Change, None], is_last: Callable[[int, Event | None], bool]
-    ) -> AsyncGenerator[Change, None]:
+        self, changes: AsyncGenerator[Change], is_last: Callable[[int, Event | None], bool]
+    ) -> AsyncGenerator[Change]:
         """Yield the changes of the task, with the chunks between them.
 
         `is_last` says whether the stream ends with a change.

@@ -180,7 +180,7 @@ class RemoteAgent:
         on_sent: OnSent | None = None,
         *,
         on_behalf_of: str = "",
-    ) -> AsyncGenerator[Event, None]:
+    ) -> AsyncGenerator[Event]:
         """Send a message as `send` does. Yields the task and its events, or one message."""
         validate_history_length(request.configuration)
         with a2a_errors():
@@ -214,7 +214,7 @@ class RemoteAgent:
 
     async def subscribe(
         self, task_id: str, caller: str | None, *, until_question: bool = False
-    ) -> AsyncGenerator[Event, None]:
+    ) -> AsyncGenerator[Event]:
         """The task as it is, and then its events until it has ended.
 
         With `until_question`, the events also end when the task asks its caller.
@@ -246,7 +246,7 @@ class RemoteAgent:
 
     async def _follow(
         self, task_id: str, position: Position, quiet_s: float = WAIT_S
-    ) -> AsyncGenerator[Change, None]:
+    ) -> AsyncGenerator[Change]:
         end_s = asyncio.get_running_loop().time() + A2A_STREAM_S_MAX
         async for change in follow(
             self._client, self._mail_address, task_id, position, quiet_s=quiet_s

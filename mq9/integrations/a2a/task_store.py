@@ -204,7 +204,7 @@ class MailboxEventStream(TaskEventStream):
 
     async def subscribe(
         self, task_id: str, *, after: TaskVersion, context: ServerCallContext | None = None
-    ) -> AsyncGenerator[VersionedEvent, None]:
+    ) -> AsyncGenerator[VersionedEvent]:
         """The events of a task after a version, until it has ended."""
         generation = after.number if isinstance(after, Generation) else 0
         address = self._mailboxes.address(context)

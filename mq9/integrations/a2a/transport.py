@@ -73,7 +73,7 @@ class MailboxTransport(ClientTransport):
 
     async def send_message_streaming(
         self, request: SendMessageRequest, *, context: ClientCallContext | None = None
-    ) -> AsyncGenerator[StreamResponse, None]:
+    ) -> AsyncGenerator[StreamResponse]:
         async for event in self._agent.stream(request, None):
             yield to_stream_response(event)
 
@@ -94,7 +94,7 @@ class MailboxTransport(ClientTransport):
 
     async def subscribe(
         self, request: SubscribeToTaskRequest, *, context: ClientCallContext | None = None
-    ) -> AsyncGenerator[StreamResponse, None]:
+    ) -> AsyncGenerator[StreamResponse]:
         async for event in self._agent.subscribe(request.id, None):
             yield to_stream_response(event)
 

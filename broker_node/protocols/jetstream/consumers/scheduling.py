@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from broker_node.protocols.jetstream.consumers.consumer import Consumer
     from broker_node.protocols.jetstream.streams.stream import Stream
 
-Work = Generator[int, None, None]
+Work = Generator[int]
 
 # After this time, a consumer sends no further message, and no further consumer begins.
 STEP_S: Final = 0.003

@@ -105,7 +105,7 @@ def search(stream: Stream, patterns: Collection[bytes]) -> Generator[int, None, 
     def on_step(step: Step) -> None:
         note(step.message.reply)
 
-    def read_index(pattern: bytes) -> Generator[int, None, None]:
+    def read_index(pattern: bytes) -> Generator[int]:
         newest[pattern] = 0, b""
         for summaries in stream.summaries(Filter((pattern,))):
             settled = [

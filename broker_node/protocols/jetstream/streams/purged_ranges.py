@@ -253,7 +253,7 @@ class PurgedRanges:
         if failure is not None or until < self._mailbox.purged_id:
             self._delete_after(_PAUSE_S)
 
-    def _delete(self, until: int) -> Generator[int, None, None]:
+    def _delete(self, until: int) -> Generator[int]:
         """Delete the rows of hidden messages up to a sequence, in steps.
 
         A corrupt message stays hidden, because its rows in the index are unknown.

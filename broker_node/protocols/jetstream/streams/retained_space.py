@@ -68,7 +68,7 @@ class RetainedSpace:
                 return watcher
         return cls(stream)
 
-    def _count(self) -> Generator[int, None, None]:
+    def _count(self) -> Generator[int]:
         """A job that counts the messages that the stream had at the start."""
         while left := self._uncounted:
             entries, position = self._stream.read_after(left.start - 1, ALL, STREAM_STEP_ROWS)

@@ -34,7 +34,7 @@ from mq9.errors import Mq9Error
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream
 
-Job = Generator[int, None, None]
+Job = Generator[int]
 
 _AGE_PAUSE_S: Final = 0.05  # messages that become too old in this time share a commit
 _RETRY_S: Final = 1.0  # after a failed commit
