@@ -74,7 +74,7 @@ def ask(port: int, subject: str, body: dict[str, Any]) -> dict[str, Any] | None:
             frame = client.request(subject.encode(), json.dumps(body).encode())
         finally:
             client.close()
-    except (OSError, Closed):
+    except OSError, Closed:
         return None
     return None if frame.status else dict(frame.json())
 

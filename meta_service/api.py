@@ -137,7 +137,7 @@ class Api:
                 return await asyncio.wrap_future(future)
         except NotLeader as failure:
             await self._redirect(context, failure.leader)
-        except (TimeoutError, OutcomeUnknown):
+        except TimeoutError, OutcomeUnknown:
             reason = "no majority of the meta service replied in time"
             await self._abort(context, error("UNAVAILABLE", reason=reason))
         except Mq9Error as failure:

@@ -192,7 +192,7 @@ def check_commits(directory: Path, commits: int) -> None:
         (seen,) = _COMMITS.unpack(verified_payload(COMMITS_FILE.encode(), path.read_bytes()))
     except FileNotFoundError:
         return  # a backup, or the directory of an older release
-    except (Mq9Error, struct.error):
+    except Mq9Error, struct.error:
         log.warning(
             "%s is damaged, which a power failure can cause; the node writes it again", path
         )

@@ -359,7 +359,7 @@ class Transport:
                 self._events.on_message(
                     peer, decode(authenticator.unwrap(await reader.readexactly(length)))
                 )
-        except (OSError, TimeoutError, asyncio.IncompleteReadError):
+        except OSError, TimeoutError, asyncio.IncompleteReadError:
             pass  # the connection has ended; the peer connects again
         except asyncio.CancelledError:
             pass  # the node stops; asyncio would log this as an error

@@ -38,7 +38,7 @@ def build(program: Program) -> str:
     start_s = time.monotonic()
     try:
         prepare(program)
-    except (pytest.skip.Exception, pytest.fail.Exception):
+    except pytest.skip.Exception, pytest.fail.Exception:
         return f"not built: {program.name}"
     return f"built in {time.monotonic() - start_s:.0f} s: {program.name}"
 

@@ -177,7 +177,7 @@ def _longest_times(
             start_ms = 1000 * time.perf_counter() - _wait_ms(pid) - _wait_ms(os.getpid())
             try:
                 operation(number)
-            except (OSError, Closed):
+            except OSError, Closed:
                 longest[name] = inf
             end_ms = 1000 * time.perf_counter() - _wait_ms(pid) - _wait_ms(os.getpid())
             longest[name] = max(longest[name], end_ms - start_ms)

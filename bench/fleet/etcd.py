@@ -218,7 +218,7 @@ def measure(plan: Plan) -> None:
         nodes = _start_nodes(Path(directory), stack)
         try:
             asyncio.run(_measure(plan, list(nodes), list(nodes.values())))
-        except* (asyncio.IncompleteReadError, TimeoutError):
+        except* asyncio.IncompleteReadError, TimeoutError:
             show(
                 "no result",
                 "etcd has ended a stream or stopped replying; the machine is probably too small for this fleet",

@@ -145,7 +145,7 @@ class TokenVerifier:
             return Verdict(None, f"InvalidKeyError: {failure}", failure.kid)
         except jwt.PyJWTError as failure:
             return Verdict(None, f"{type(failure).__name__}: {failure}")
-        except (msgspec.MsgspecError, ValueError):
+        except msgspec.MsgspecError, ValueError:
             # The text of such a failure may contain parts of the token.
             return Verdict(None, "it is no signed JWT with `exp`; an opaque token cannot be read")
 
@@ -228,7 +228,7 @@ class TokenVerifier:
         for thumbprint, public in islice(fitting, _TRIED_MAX):
             try:
                 claims = jwt.decode(token, public, [header.alg], _OPTIONS, issuer=self._issuer)
-            except (jwt.InvalidSignatureError, jwt.InvalidKeyError):
+            except jwt.InvalidSignatureError, jwt.InvalidKeyError:
                 continue
             except jwt.PyJWTError as failure:  # Its text may contain parts of the token.
                 raise jwt.InvalidTokenError(type(failure).__name__) from None

@@ -126,7 +126,7 @@ class Tracing:
 
         try:
             body = msgspec.json.decode(shallow(payload), type=_Subtask)
-        except (msgspec.MsgspecError, UnicodeError):  # the handler rejects such a request
+        except msgspec.MsgspecError, UnicodeError:  # the handler rejects such a request
             return None
         [child] = body.sends
         parent = tracing.parent_of(child.headers)

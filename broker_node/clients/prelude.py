@@ -59,7 +59,7 @@ class Prelude(asyncio.Protocol, ABC):
     async def _run(self) -> None:
         try:
             await self._prepare()
-        except (OSError, EOFError):
+        except OSError, EOFError:
             log.debug("a client from %s has left before its handshake", self._peer[0])
         finally:
             self._manager.handshakes.pop(self, None)

@@ -23,5 +23,5 @@ def decode_cursor(after: str | None, first: Cursor) -> Cursor:
         return first
     try:
         return msgspec.msgpack.decode(base64.urlsafe_b64decode(after), type=type(first))
-    except (ValueError, RecursionError, msgspec.DecodeError):
+    except ValueError, RecursionError, msgspec.DecodeError:
         raise error("INVALID_REQUEST", reason="after is not a `next` of this command") from None

@@ -136,7 +136,7 @@ def _may_show_last_sentences(
         mark_task(request, mailbox, task, screen_task(request, mailbox, add_last_sentences))
     except NotLoaded:
         raise
-    except (Forbidden, UnavailableError):
+    except Forbidden, UnavailableError:
         return False  # Live output never fails its task.
     return True
 

@@ -24,7 +24,7 @@ def item_payload(item: SendItem) -> bytes:
     if item.encoding == BASE64:
         try:
             return base64.b64decode(item.payload, validate=True)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             raise error("INVALID_REQUEST", reason="a payload in sends is not base64") from None
     raise error("INVALID_REQUEST", reason="encoding must be text or base64")
 

@@ -238,7 +238,7 @@ def serve(part: LocalPart) -> None:
     for line in sys.stdin:
         try:
             step, *arguments = json.loads(line)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise error(
                 "INVALID_REQUEST", reason="--part is only for `mq9 cluster backup`"
             ) from None

@@ -97,7 +97,7 @@ def restore_merged(
                 merged = _merge(backups, folder, note, lose_data=lose_data)
             if mark is not None:
                 mark(merged.path, merged.manifest)
-        except (Mq9Error, OSError):
+        except Mq9Error, OSError:
             # The folder stays: a server that starts anyway must not begin without the data.
             _clear(directory)
             raise

@@ -117,7 +117,7 @@ async def _search(server: Server, request: web.Request) -> dict[str, Any]:
         body = json.loads(shallow(await request.text()))
         query = body["query"]
         text, filters = query["text"], dict(query.get("filter") or {})
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise error(
             "INVALID_REQUEST",
             reason='the body must be like {"query": {"text": "what you need"}}',

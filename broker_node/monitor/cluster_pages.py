@@ -188,7 +188,7 @@ class ClusterPages:
         try:
             async with asyncio.timeout(_OFFSETS_WAIT_S):
                 return await self._offsets.offsetz(query, tenant_user)
-        except (TimeoutError, Mq9Error):
+        except TimeoutError, Mq9Error:
             return {"status": "unavailable", "error": "the meta service does not answer in time"}
 
     async def groupz(self, query: Query) -> Page:

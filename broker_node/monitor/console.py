@@ -173,7 +173,7 @@ def credentials_of(request: web.Request) -> dict[str, str]:
         return {}
     try:
         user, _, password = base64.b64decode(value, validate=True).decode().partition(":")
-    except (binascii.Error, UnicodeDecodeError):
+    except binascii.Error, UnicodeDecodeError:
         raise error("INVALID_REQUEST", reason="the header Authorization is not valid") from None
     return {"user": user, "pass": password}
 

@@ -211,7 +211,7 @@ class Provider:
             _header, payload, _signature = (token or "").split(".")
             text = shallow(base64.urlsafe_b64decode(payload + "=="))
             claims = msgspec.json.decode(text, type=_Claims)
-        except (ValueError, msgspec.MsgspecError):
+        except ValueError, msgspec.MsgspecError:
             return None
         is_meant = claims.iss == self._settings.oauth_issuer and audience in claims.audiences
         return claims if is_meant else None
@@ -287,7 +287,7 @@ async def _call(
 def _decoded(url: str, status: int, body: bytes, kind: type[_Reply]) -> _Reply:
     try:
         return msgspec.json.decode(shallow(body), type=kind)
-    except (ValueError, msgspec.MsgspecError):
+    except ValueError, msgspec.MsgspecError:
         raise _outage(url, f"status {status} without a reply of OpenID Connect") from None
 
 

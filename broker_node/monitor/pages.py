@@ -673,7 +673,7 @@ def resident_bytes() -> int:
     """Memory of this process that is in RAM now. Without /proc (macOS), the peak."""
     try:
         return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         # bytes on macOS, KiB on other systems
         return peak if sys.platform == "darwin" else peak * 1024

@@ -95,7 +95,7 @@ class PeerPages:
     async def _reply(self, path: str, query: Query, done: Done) -> None:
         try:
             page = await completed(self._readers[path](query))
-        except (KeyError, ValueError, Mq9Error):
+        except KeyError, ValueError, Mq9Error:
             # a page or a parameter of a later release, or a slot that has moved
             done(error("UNAVAILABLE", reason="this broker cannot read the page"), b"")
         else:

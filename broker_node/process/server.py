@@ -251,7 +251,7 @@ class Server:
                 extension.on_joined(self)
             await self._start_monitoring()
             await self._client_ports.accept()
-        except (OSError, Mq9Error):
+        except OSError, Mq9Error:
             self._stop_listening()
             self._cluster_pages.close()
             for monitor in self._monitors:

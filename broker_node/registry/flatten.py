@@ -170,7 +170,7 @@ def parse_object(text: str) -> dict[str, Any] | None:
         return None
     try:
         value = msgspec.json.decode(shallow(text))
-    except (msgspec.MsgspecError, UnicodeError):
+    except msgspec.MsgspecError, UnicodeError:
         return None
     return value if isinstance(value, dict) else None
 

@@ -472,7 +472,7 @@ def restore(
     try:
         _make_empty(directory)
         return _restore_files(url, directory, mark, progress)
-    except (Mq9Error, OSError):
+    except Mq9Error, OSError:
         with suppress(OSError):  # A directory with drafts stays, so that no server starts there.
             for each in created:
                 each.rmdir()

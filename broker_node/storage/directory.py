@@ -137,7 +137,7 @@ def read_reserve(directory: Path) -> int:
     """Return the disk reserve of the last server, or 0 if it has stated none."""
     try:
         return int((directory / LOCK_FILE).read_bytes()[_LINE_BYTES:].removeprefix(b"reserve="))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 
@@ -287,7 +287,7 @@ def read_acknowledged(directory: Path) -> dict[int, int]:
     """Return {id of the journal: last acknowledged commit}, or nothing. Raises OSError."""
     try:
         commit, mixed = _COUNTER.unpack_from((directory / ACKNOWLEDGED_FILE).read_bytes())
-    except (FileNotFoundError, struct.error):
+    except FileNotFoundError, struct.error:
         return {}
     journal = commit ^ mixed
     return {journal: commit} if journal else {}  # The file has zeros until the first commit.

@@ -164,7 +164,7 @@ class HeldData:
             try:
                 with _create(folder / DATA_FILE) as file:
                     self._copy_pages(self._guarded(file.write, advance))
-            except (lmdb.IncompatibleError, TypeError):
+            except lmdb.IncompatibleError, TypeError:
                 # Either LMDB has lost track of some free pages, which is harmless, or the LMDB of
                 # the system cannot copy a transaction.
                 (folder / DATA_FILE).unlink()

@@ -725,7 +725,7 @@ class LmdbStore:
             # LMDB removes the old map before it creates the new one. If that failed, it would have
             # no map at all, so test the size first.
             mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, prot=0).close()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             log.exception(
                 "the map of %s cannot grow to %d bytes of address space", self.directory, size
             )

@@ -50,7 +50,7 @@ def boot_id() -> bytes:
     try:
         text = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
         return UUID(text.strip()).bytes
-    except (OSError, ValueError):  # not Linux, or a container without /proc
+    except OSError, ValueError:  # not Linux, or a container without /proc
         return bytes(16)
 
 

@@ -71,7 +71,7 @@ async def cancel_task(client: Client, mail_address: str, task_id: str) -> Task |
     """Cancel a task unless it has ended. Returns it, or None if it does not exist."""
     try:
         task = await RemoteAgent(client, mail_address).cancel(task_id, None)
-    except (TaskNotFoundError, TaskNotCancelableError):
+    except TaskNotFoundError, TaskNotCancelableError:
         return await find_task(client, mail_address, task_id)
     await wire.announce_end(client, mail_address, task_id)
     return task
@@ -152,7 +152,7 @@ class Dispatcher(AgentExecutor):
         events = _HandlerEvents(context, event_queue)
         try:
             await self._handler(context, events)
-        except (RetryLater, UnavailableError, DeliveryLost):
+        except RetryLater, UnavailableError, DeliveryLost:
             raise  # The handler has not failed, so a later attempt can succeed.
         except TaskFailed as failure:
             await events.end(state_value(failure.state), failure.reason)

@@ -83,6 +83,6 @@ def is_signed(nkey: str, nonce: str, sig: str) -> bool:
     try:
         signature = base64.b64decode(text.replace("-", "+").replace("_", "/") + "==", validate=True)
         Ed25519PublicKey.from_public_bytes(key).verify(signature, nonce.encode())
-    except (ValueError, InvalidSignature):
+    except ValueError, InvalidSignature:
         return False
     return True

@@ -166,7 +166,7 @@ def _multikey(text: str) -> dict[str, Any]:
         return ECAlgorithm.to_jwk(
             ec.EllipticCurvePublicKey.from_encoded_point(_CURVES[data[:2]], data[2:]), as_dict=True
         )
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return {}
 
 
@@ -199,7 +199,7 @@ def _read_key(fields: dict[str, Any], kinds: Algorithms) -> PublicKey | None:
         ):
             return None
         public = get_default_algorithms()[kinds[kind][0]].from_jwk(members)
-    except (jwt.PyJWTError, TypeError, ValueError):
+    except jwt.PyJWTError, TypeError, ValueError:
         return None
     if isinstance(public, rsa.RSAPublicKey) and public.key_size < _RSA_BITS_MIN:
         return None

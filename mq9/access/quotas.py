@@ -50,7 +50,7 @@ def _parse(line: str) -> tuple[str, Quota]:
         if not is_known or not values or len(limits) < len(words) - 1:
             raise ValueError(line)
         return who, Quota(**values)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         example = "limit planner connections=10 mailboxes=1000 bytes=1GiB"
         raise error(
             "INVALID_REQUEST",

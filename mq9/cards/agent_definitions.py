@@ -156,7 +156,7 @@ def next_page(text: str) -> str:
             )
             or ""
         )
-    except (msgspec.MsgspecError, UnicodeError):
+    except msgspec.MsgspecError, UnicodeError:
         return ""
 
 

@@ -71,7 +71,7 @@ def parse(text: str) -> list[Document]:
         raise ValueError(f"line {mark.line + 1 if mark else 1}: {failure.problem}") from None
     except yaml.YAMLError as failure:
         raise ValueError(" ".join(str(failure).split())) from None
-    except (IndexError, KeyError):
+    except IndexError, KeyError:
         raise ValueError("the tag of a value does not fit the value") from None
     except OverflowError:
         raise ValueError("the number after \\U is no character") from None

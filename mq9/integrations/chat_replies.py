@@ -104,7 +104,7 @@ def _candidates(text: str, field: str) -> Iterator[_Candidate]:
         try:
             fields, end = _DECODER.raw_decode(text, start)
             source = shallow(text[start:end])
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             continue  # Prose can have braces too.
         if field in fields:
             covered = end

@@ -114,6 +114,6 @@ def stated_timeout_s(task: SyncRunningTask | None) -> float:
         return 0
     try:
         timeout_s = float(task.message.headers[TIMEOUT_HEADER])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return 0
     return timeout_s if 0 < timeout_s <= JUDGE_TASK_TTL_S else 0

@@ -492,7 +492,7 @@ class AgentTools:
         fields = {"name": name, "status": ["any", "stopped"]}
         try:
             reply = await self._client.command("AGENT.DISCOVER", fields=fields)
-        except (Forbidden, RequestError):
+        except Forbidden, RequestError:
             return False
         return any(agent["name"] == name for agent in reply["agents"])
 

@@ -174,7 +174,7 @@ def _sizes(line: bytes) -> tuple[list[bytes], int, int]:
     try:
         size = int(words.pop())
         header_size = int(words.pop()) if line[0] == ord("H") else 0
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         raise ProtocolError(PARSER_ERROR) from None
     if len(words) not in {3, 4} or not 0 <= header_size <= size:
         raise ProtocolError(PARSER_ERROR)

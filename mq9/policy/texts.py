@@ -283,7 +283,7 @@ def is_json(payload: bytes) -> bool:
     try:
         payload.decode()
         msgspec.json.decode(shallow(payload).removeprefix(codecs.BOM_UTF8), type=msgspec.Raw)
-    except (UnicodeDecodeError, msgspec.DecodeError):
+    except UnicodeDecodeError, msgspec.DecodeError:
         return False
     return True
 

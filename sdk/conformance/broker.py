@@ -64,7 +64,7 @@ class ScriptedBroker:
             for name in ("worker", "version", "journal"):
                 body.get("config", {}).pop(name, None)
             body.pop("traceback", None)
-        except (ValueError, AttributeError):
+        except ValueError, AttributeError:
             body = msg.data.decode("latin-1")
         self.reply_subjects.append(msg.reply)
         self.requests.append({"subject": msg.subject, "headers": headers, "body": body})

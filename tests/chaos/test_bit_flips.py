@@ -132,7 +132,7 @@ def serve(server: ServerProcess, history: History) -> str:
         return start_outcome(failure)
     try:
         content = read_back(caller(server.raw()), MAILBOXES, GROUPS)
-    except (OSError, EOFError, AssertionError):
+    except OSError, EOFError, AssertionError:
         server.close_clients()
         assert server.process.wait() < 0, server.log
         return "crashed"

@@ -79,7 +79,7 @@ class Pipeline:
                 result: dict[str, Any] = json.loads(reply.data)
                 if result.get("code") not in {"UNAVAILABLE", "LIMIT_EXCEEDED"}:
                     return result
-            except (Error, OSError):
+            except Error, OSError:
                 self.counts["requests without a reply"] += 1
             await pause(0.05)
 

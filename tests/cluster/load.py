@@ -102,7 +102,7 @@ class Load(Scenario):
                 connection = await ClientConnection.dial(
                     broker.port, host=broker.host, timeout_s=DIAL_S
                 )
-            except (OSError, TimeoutError):
+            except OSError, TimeoutError:
                 await pause(LOOK_S)
                 continue
             self.broker_of[connection.number] = name

@@ -317,7 +317,7 @@ class Cluster:
                 with urllib.request.urlopen(url, timeout=2) as answer:  # noqa: S310  # our own process
                     page: dict[str, Any] = json.load(answer)
                     return page
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 return None
 
         return await asyncio.to_thread(read)

@@ -62,7 +62,7 @@ async def request(client: Nats, subject: str, payload: bytes, msg_id: str = "") 
                     )
                 ).data
             )
-        except (nats.errors.Error, OSError):
+        except nats.errors.Error, OSError:
             continue
         if not reply["error"]:
             return dict(reply)
@@ -97,7 +97,7 @@ async def wait_for_port(broker: ServerProcess, *, is_open: bool) -> None:
                 client.read_info()
         except ConnectionRefusedError:
             return not is_open
-        except (ConnectionError, Closed):  # the port has closed at this moment
+        except ConnectionError, Closed:  # the port has closed at this moment
             return False
         return is_open
 

@@ -348,7 +348,7 @@ class Load:
                 slot.floors.add(mailbox=mailbox, consumer=writer, tier=1, floor=floor)
                 try:
                     reply = await client.commit_offsets(meta.CommitOffsetsRequest(slots=[slot]))
-                except (Mq9Error, grpc.aio.UsageError):
+                except Mq9Error, grpc.aio.UsageError:
                     continue  # not acknowledged, so the service may have stored it or not
                 assert not reply.stale_slots
                 self.done[mailbox] = floor

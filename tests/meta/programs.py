@@ -112,7 +112,7 @@ def commit(
     for engine in itertools.cycle(engines):
         try:
             return engine.propose(command).result(1.0)
-        except (NotLeader, OutcomeUnknown, TimeoutError):
+        except NotLeader, OutcomeUnknown, TimeoutError:
             if time.monotonic() > end_s:
                 raise
     raise AssertionError("there are no engines")

@@ -126,6 +126,6 @@ def _entries(value: Any) -> int:
             size += sum(
                 len(each) for each in inner if isinstance(each, (dict, list, set, bytearray))
             )
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         return 0
     return size

@@ -303,7 +303,7 @@ class IdleCheck:
         reports.settimeout(timeout_s)
         try:
             pid, left = json.loads(reports.recv(_REPORT_BYTES_MAX))
-        except (TimeoutError, BlockingIOError):
+        except TimeoutError, BlockingIOError:
             return None
         if not pid:
             self._after_close |= left

@@ -32,7 +32,7 @@ async def succeed(
                 f"$mq9.AI.{name}", payload, timeout=2, headers=headers or None
             )
             result: dict[str, Any] = json.loads(reply.data)
-        except (Error, OSError):
+        except Error, OSError:
             result = {"error": "no reply"}
         if not result["error"]:
             return result

@@ -132,7 +132,7 @@ class Run:
         config = self._session.config
         try:
             reports, warnings = connection.recv()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             self._on_end(connection)
             return
         item = self._session.items[self._running[connection].sent.popleft()]
@@ -200,7 +200,7 @@ class TestProcess:
             self._take_over_output()
             self._run_tests()
             code = 0
-        except (KeyboardInterrupt, EOFError, ConnectionError):
+        except KeyboardInterrupt, EOFError, ConnectionError:
             # the run is interrupted; the fixtures stop their servers
             self._session._setupstate.teardown_exact(None)
         except BaseException:  # noqa: BLE001  # the first process reports the test as failed

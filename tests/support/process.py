@@ -181,5 +181,5 @@ def _discard(popen: subprocess.Popen[bytes] | Forked) -> None:
     try:
         while popen.stdout.read1(65536):  # type: ignore[attr-defined]  # a pipe of Popen is a BufferedReader
             pass
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return  # closed by `wait`: the process is gone

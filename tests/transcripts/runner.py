@@ -287,7 +287,7 @@ class Run:
         for name, client in self._clients.items():
             try:
                 rest = client.flush()
-            except (Closed, OSError):
+            except Closed, OSError:
                 continue
             assert not rest, (
                 f"{self.transcript.path.name}: unexpected frames at the end of S{name}: {[render(frame) for frame in rest]}"

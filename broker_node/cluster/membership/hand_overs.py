@@ -313,7 +313,7 @@ class HandOvers:
                 # Polling is enough, because the new view arrives within milliseconds.
                 while reply.result.outcome == meta.OK and not leader.is_ended:  # noqa: ASYNC110
                     await asyncio.sleep(POLL_S)
-        except (Mq9Error, TimeoutError):
+        except Mq9Error, TimeoutError:
             return  # If the change has happened, this broker will learn of it.
 
 

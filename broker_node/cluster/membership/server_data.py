@@ -83,7 +83,7 @@ def is_outside_cluster(directory: Path) -> bool:
             CLUSTER_KEY in decode_commit(record.content).tables[Table.META]
             for record in found.records
         )
-    except (Mq9Error, OSError):
+    except Mq9Error, OSError:
         return False
     return FORMAT_KEY in keys and not (is_member or bad)
 

@@ -162,7 +162,7 @@ def stored_epoch(store: Store, slot: int) -> int | None:
     key = slot_range(slot)[0]
     try:
         row = _decode_slot(verified_payload(key, store.get(_SLOT, key) or b""))
-    except (StorageError, msgspec.MsgspecError):
+    except StorageError, msgspec.MsgspecError:
         return None
     return None if row.needs_snapshot or not row.history else row.history[-1][0]
 
@@ -218,7 +218,7 @@ class ShardLog:
                 previous = last
             if previous != stored.last:
                 self._forget_entries()
-        except (StorageError, msgspec.MsgspecError, struct.error):
+        except StorageError, msgspec.MsgspecError, struct.error:
             self._forget_entries()
             return SlotRow(needs_snapshot=True)
         self._shorten()

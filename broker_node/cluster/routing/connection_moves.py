@@ -367,6 +367,6 @@ def _body_for_repeat(request: Request, waited_s: float) -> bytes:
         else:
             wait_ms = min(config["max_wait_ms"], FETCH_WAIT_MS_MAX)
             config["max_wait_ms"] = max(0, wait_ms - round(1000 * waited_s))
-    except (msgspec.DecodeError, UnicodeDecodeError, LookupError, TypeError, AttributeError):
+    except msgspec.DecodeError, UnicodeDecodeError, LookupError, TypeError, AttributeError:
         return request.payload  # It has the short default time, or its handler rejects it.
     return msgspec.json.encode(body)

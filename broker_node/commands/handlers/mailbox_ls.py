@@ -34,7 +34,7 @@ def handle(request: Request) -> None:
     prefix = (request.names.full(body.prefix or "") or request.prefix).encode()
     try:
         after = base64.urlsafe_b64decode(body.after) if body.after else b""
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise error("INVALID_REQUEST", reason="after is not a `next` of this command") from None
 
     def on_page(failure: Mq9Error | None, found: list[dict[str, Any]], following: bytes) -> None:

@@ -129,7 +129,7 @@ def _parse_outcome(payload: bytes) -> tuple[Outcome, float | None, str]:
         return outcome, None, ""
     try:
         delay_s = _nak_options.decode(shallow(rest)).delay / 1e9
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         raise error(
             "INVALID_REQUEST", reason='after -NAK, only {"delay": nanoseconds} is possible'
         ) from None

@@ -148,7 +148,7 @@ def _part(number: int, json: bytes) -> Part:
         # whole reply to a reader.
         json.decode()
         return Part(number, json, _texts.decode(json).encode() if json.startswith(b'"') else None)
-    except (UnicodeDecodeError, msgspec.DecodeError):
+    except UnicodeDecodeError, msgspec.DecodeError:
         raise error("INVALID_REQUEST", reason=f"part {number} is not UTF-8") from None
 
 

@@ -352,7 +352,7 @@ def snapshot_fields(
     try:
         content = objects.content(mailbox.backend, link)
         return {"snapshot": msgspec.json.decode(content, type=msgspec.Raw)}
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         raise error("INVALID_REQUEST", reason="the object of the snapshot is not JSON") from None
 
 

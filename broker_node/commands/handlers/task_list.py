@@ -45,7 +45,7 @@ def handle(request: Request) -> None:
     mailbox = request.mailbox()
     try:
         after = base64.urlsafe_b64decode(body.after) if body.after else b""
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise error("INVALID_REQUEST", reason="after is not a `next` of this command") from None
     if body.answerable:
         scan = _list_answerable(request, mailbox, body, _answerable(request, mailbox, body), after)

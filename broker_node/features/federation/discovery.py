@@ -229,7 +229,7 @@ class _Search:
         try:
             agent = msgspec.convert(fields, _Agent)
             check_name(agent.mailbox.encode())
-        except (msgspec.ValidationError, Mq9Error):
+        except msgspec.ValidationError, Mq9Error:
             return None
         address = f"{agent.mailbox}@{peer.name}"
         access = self._request.client.access

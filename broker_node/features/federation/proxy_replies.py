@@ -129,7 +129,7 @@ async def _get(request: Request) -> bytes:
     try:
         limit_s = _PATIENCE_S if has_waited else _PATIENCE_S + wait_s
         return await within(request, limit_s, forward(request, b"", body))
-    except (UnavailableError, NotFound):
+    except UnavailableError, NotFound:
         if wait_s and not proxy.has_ended:
             raise  # After an immediate reply, the client would poll without a pause.
         return _known_state(request, proxy)

@@ -94,7 +94,7 @@ def _text_of_event(payload: bytes) -> bytes:
     """Return the result of a task, and the question or the last words that came with it."""
     try:
         event = _decode_event(payload)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return b""
     is_progress_report = event.state == TaskState.WORKING and len(event.event) > 0
     if is_progress_report:
@@ -125,7 +125,7 @@ def _text_of_json(source: bytes) -> bytes:
         if parts is not None:
             return b"\n".join(map(_text_of_value, parts))
         return _text_of_value(value) if has_escapes or isinstance(value, str) else source
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return source  # It only resembles JSON, or the limit has cut off its end.
 
 

@@ -228,7 +228,7 @@ class FairTaker:
         for delivery in rotations.deliveries(batch):
             try:
                 self._steps.offer(mailbox, group, delivery, batch)
-            except (StorageError, NotLoaded):
+            except StorageError, NotLoaded:
                 group.skip(delivery)
                 raise
             if not _can_reach_ahead(group, tier):

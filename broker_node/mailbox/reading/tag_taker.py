@@ -69,7 +69,7 @@ class TagTaker:
         self._cursor.on_examined(delivery.msg_id)
         try:
             offer(self._mailbox, self._group, delivery, self._batch)
-        except (StorageError, NotLoaded):
+        except StorageError, NotLoaded:
             self._cursor.on_ready(delivery.msg_id)  # The message has not been read.
             raise
 

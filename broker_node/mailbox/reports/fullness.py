@@ -77,7 +77,7 @@ class FullnessReporter:
             rows = 0
             while rows < _ROWS_PER_TICK:
                 rows += next(self._walk)
-        except (StopIteration, StorageError):
+        except StopIteration, StorageError:
             # The next request for a corrupt mailbox reports the corruption.
             self._walk, self._walked = None, []
         end_s = self._now_s()

@@ -99,7 +99,7 @@ def claim_in_body(body: bytes) -> str:
     """Return the unchecked `on_behalf_of` of a TASK.ANSWER; empty if the body is not valid."""
     try:
         return msgspec.json.decode(shallow(body), type=_Claim).on_behalf_of or ""
-    except (msgspec.MsgspecError, UnicodeError):
+    except msgspec.MsgspecError, UnicodeError:
         return ""
 
 

@@ -213,7 +213,7 @@ class Parking:
             matching = self._waiting_for(
                 reader.tags_between(self._mailbox, self._read_id, until_id)
             )
-        except (NotLoaded, StorageError):
+        except NotLoaded, StorageError:
             # Each request waits for the download itself, or gets the error.
             matching = {poll for polls in self._by_tag.values() for poll in polls}
         for poll in matching:
@@ -225,7 +225,7 @@ class Parking:
     ) -> None:
         try:
             tags = reader.tags_of(self._mailbox, delivery.tier, delivery.msg_id)
-        except (NotLoaded, StorageError):
+        except NotLoaded, StorageError:
             tags = None
         if tags is None:
             members.unpark_tagged()  # A search forgets the message, loads it, or gets the error.

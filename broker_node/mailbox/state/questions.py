@@ -176,7 +176,7 @@ def as_json(kind: str, payload: bytes) -> bytes:
     if kind == "json" or (kind != "text" and payload[:1] in (b"{", b"[")):
         try:
             return msgspec.json.encode(_verbatim_values.decode(shallow(payload)))
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             pass  # The payload is a text.
     try:
         return msgspec.json.encode(payload.decode())

@@ -89,7 +89,7 @@ def _value_in(body: bytes) -> object:
     text = body.decode()
     try:
         return msgspec.json.decode(body, type=msgspec.Raw)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return text
 
 

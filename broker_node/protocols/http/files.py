@@ -36,6 +36,6 @@ async def download(caller: HttpCaller, query: shapes.Parts) -> web.StreamRespons
                 await response.write(data)
             if number < query.parts:
                 data = await _read_part(caller, number)
-    except (Mq9Error, OSError):
+    except Mq9Error, OSError:
         caller.connection.abort()
     return response

@@ -115,7 +115,7 @@ class HttpServer:
             # The frame of a task group keeps the error whose traceback has this frame.
             traceback.clear_frames(cancellation.__traceback__)
             raise
-        except (OSError, web.RequestPayloadError, HttpProcessingError):
+        except OSError, web.RequestPayloadError, HttpProcessingError:
             return self._error(error("INVALID_REQUEST", reason="the body is incomplete"))
         except Exception:  # the log of aiohttp is off
             log.exception("a bug in a request of an HTTP client")

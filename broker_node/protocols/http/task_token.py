@@ -146,7 +146,7 @@ def _open(request: Request) -> None:
         nonce = request.payload[:_NONCE_BYTES]
         encrypted = request.payload[_NONCE_BYTES:]
         content = cipher.decrypt(nonce, encrypted, mailbox.address)
-    except (NotFound, InvalidTag, ValueError):
+    except NotFound, InvalidTag, ValueError:
         raise invalid_token() from None
     request.respond(success(permit=msgspec.msgpack.decode(content, type=Permit)))
 

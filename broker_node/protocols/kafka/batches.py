@@ -177,7 +177,7 @@ def records_of(batch: Batch) -> Iterator[Record]:
             if at != end:
                 raise invalid("a record has a wrong length")
             yield Record(index, 0, key, value, headers)
-    except (IndexError, UnicodeDecodeError):
+    except IndexError, UnicodeDecodeError:
         raise invalid("a record is incomplete, or the name of a header is not UTF-8") from None
     if at != len(data):
         raise invalid("the batch has a wrong length")

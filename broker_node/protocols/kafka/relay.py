@@ -190,7 +190,7 @@ class KafkaRelay:
         try:
             self._send(leader, REQUEST, question, on_reply)
             payload = await reply
-        except (asyncio.CancelledError, ConnectionError):
+        except asyncio.CancelledError, ConnectionError:
             self._send(leader, CANCEL, _Running(node.node, question.client.connection), on_reply)
             raise
         finally:

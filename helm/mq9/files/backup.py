@@ -92,7 +92,7 @@ class Command:
         """Wait for the next message. False: the command has ended."""
         try:
             data = self._stream.recv(decode=False)
-        except (OSError, WebSocketException):
+        except OSError, WebSocketException:
             status: dict[str, Any] = json.loads(self._result or b"{}")
             if status.get("status") != "Success":
                 reason = status.get("message", "the connection ended before the command")

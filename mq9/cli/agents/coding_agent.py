@@ -144,7 +144,7 @@ def _hook_event() -> dict[str, Any]:
     content = read_stdin()
     try:
         return dict(json.loads(content))
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         raise error(
             "INVALID_REQUEST", reason="standard input contains no event of a hook"
         ) from None

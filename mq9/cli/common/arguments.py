@@ -60,7 +60,7 @@ def time(text: str) -> float:
         return number / 1000 if number >= _TIMESTAMP_MS_MIN else number
     try:
         return datetime.fromisoformat(word).astimezone().timestamp()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         # The zone can move the first and the last day of the calendar out of the range.
         raise click.BadParameter(
             f"{text!r} is not a time like 15m (ago), 2026-01-31T12:00 or 1767225600"

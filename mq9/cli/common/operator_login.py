@@ -94,7 +94,7 @@ def _prove(
         return None
     try:
         key = operator_key.read_or_create(data_dir)
-    except (OSError, Mq9Error):
+    except OSError, Mq9Error:
         return None
     binding = operator_key.Binding(info["server_id"], str(info.get("client_id")), *peer)
     return operator_key.proof_of(key.encode(), binding)

@@ -179,7 +179,7 @@ def _load_key(text: str, place: str) -> Any:
         if "BEGIN OPENSSH" in text:
             return serialization.load_ssh_private_key(text.encode(), None)
         return serialization.load_pem_private_key(text.encode(), None)
-    except (TypeError, ValueError, UnsupportedAlgorithm, jwt.PyJWTError):
+    except TypeError, ValueError, UnsupportedAlgorithm, jwt.PyJWTError:
         kind = "this is a certificate, and " if "CERTIFICATE-----" in text else ""
         raise click.UsageError(
             f"{place}: {kind}the file must contain a key without a password, as PEM or JWK"

@@ -23,7 +23,7 @@ def is_foreign(endpoint: Endpoint, root: Path, timeout_s: float) -> bool:
     except ConnectionRefusedError:
         # A script can read the key before it starts its broker.
         return not is_local(endpoint.host)
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return True
     ids = _running_ids(root)
     if ids:
@@ -46,7 +46,7 @@ def directory_at(monitor: str, root: Path, timeout_s: float) -> Path | None:
     try:
         with direct.open(f"{monitor}/varz", timeout=timeout_s) as page:
             return running.get(json.loads(page.read(_PAGE_BYTES_MAX))["server_id"])
-    except (OSError, HTTPException, ValueError, KeyError, TypeError):
+    except OSError, HTTPException, ValueError, KeyError, TypeError:
         return None
 
 

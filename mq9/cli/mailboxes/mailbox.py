@@ -49,7 +49,7 @@ def rate(text: str) -> float:
     try:
         period_s = _PERIODS_S[period.strip()] if has_period else 1
         per_second = float(count) / period_s
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         per_second = math.nan  # This fails the check below.
     if not 0 <= per_second < math.inf:
         raise click.BadParameter(f"{text!r} is not a rate like 5 (per second), 0.5, 30/m or 100/h")

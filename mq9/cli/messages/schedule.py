@@ -238,7 +238,7 @@ def _parse_at(text: str, zone: str | None) -> float:
         return seconds
     try:
         return moment.replace(tzinfo=time_zone(zone)).timestamp()
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         raise click.UsageError(
             f"unknown zone {zone!r}: use a name such as Europe/Berlin, "
             "or write the offset into --at"

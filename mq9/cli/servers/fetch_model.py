@@ -33,7 +33,7 @@ def needs_model(server_flags: Sequence[str]) -> bool:
     try:
         options, _ = parser.parse_known_args(server_flags)
         settings = resolve({"embedding": options.embedding}, os.environ, options.config)
-    except (argparse.ArgumentError, Mq9Error):
+    except argparse.ArgumentError, Mq9Error:
         return False
     is_selected = settings.embedding in model_runtime.EMBEDDINGS
     return is_selected and model_runtime.is_installed() and not options.help

@@ -77,7 +77,7 @@ def _json_over_several_lines(text: str) -> int:
         start = first.start()
         try:
             _, end = _decoder.raw_decode(text, start)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return _line_at(text, start) if _is_only_opening(text, start) else 0
         if _LINE_BREAK.search(text, start, end):
             return _line_at(text, start)
@@ -104,7 +104,7 @@ def _is_object_or_list(line: str) -> bool:
         return False
     try:
         _decoder.decode(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True
 

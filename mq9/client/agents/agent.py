@@ -227,7 +227,7 @@ class Agent:
                 heartbeats.replace_lease()
                 raise
             await self._send_report(client)
-        except (RequestError, CapacityError):
+        except RequestError, CapacityError:
             if not has_schema:
                 raise
             self._input_fields = {}  # A policy or a quota can refuse it.

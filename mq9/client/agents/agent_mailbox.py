@@ -110,7 +110,7 @@ class AgentMailbox:
     async def _info(self, address: str) -> MailboxInfo | None:
         try:
             return await self._client.channel.mailbox_info(address)
-        except (Forbidden, NotFound):
+        except Forbidden, NotFound:
             return None
 
     async def _create(self, address: str) -> Mailbox:

@@ -24,9 +24,7 @@ from mq9.errors import Forbidden, Mq9Error, NotFound
 log = logging.getLogger("mq9.client")
 
 
-async def matching_addresses(
-    client: CommandClient, pattern: str
-) -> AsyncGenerator[list[str]]:
+async def matching_addresses(client: CommandClient, pattern: str) -> AsyncGenerator[list[str]]:
     """Yield the addresses that match a pattern, again and again.
 
     Only the first request raises its error. After a later failure, the last list is repeated.

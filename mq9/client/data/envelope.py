@@ -64,7 +64,7 @@ def unseal(keys: Keyring, key_id: str, envelope: bytes) -> tuple[Key, bytes, byt
     own, _, private = keys.private_keys[key_id]
     try:
         content = SUITE.decrypt(envelope, private, INFO)
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise error("NOT_SEALED", reason="it is altered") from None
     signed = content[SIGNATURE_BYTES:]
     sender = keys.by_public.get(signed[:PUBLIC_BYTES])

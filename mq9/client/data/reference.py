@@ -69,7 +69,7 @@ def read_reference(payload: bytes) -> Reference:
     """The inverse of `Reference.encoded`. Raises DATA_DAMAGED."""
     try:
         reference = msgspec.json.decode(payload, type=_Payload).reference
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         reference = None
     if reference is None or not _match_id(reference.id) or len(reference.key) not in (0, KEY_BYTES):
         raise error("DATA_DAMAGED", reason="the reference to the content is invalid")

@@ -240,7 +240,7 @@ class Sealer:
             return Opened(
                 sender.name, msgspec.json.decode(head, type=Head), body, (key_id, sender.id)
             )
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise error("NOT_SEALED", reason="its head is invalid") from None
 
     # --- Messages ---------------------------------------------------------------------------------
@@ -336,7 +336,7 @@ class Sealer:
         try:
             opened = self.open(label, base64.b64decode(text, validate=True))
             return exact_json.decode(opened.body), opened
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise error("NOT_SEALED", reason=f"the {kind} is altered") from None
 
     def open_task_value(self, value: Any, kind: str, task: TaskSeal) -> tuple[Any, Opened]:

@@ -105,7 +105,7 @@ def decode_payload(payload: bytes, headers: Mapping[str, str], *, is_exact: bool
         decode = exact_json.decode if is_exact else exact_json.decode_for_program
         try:
             return decode(payload)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
             pass
     try:
         return payload.decode()

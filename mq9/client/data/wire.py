@@ -775,7 +775,7 @@ def take_context(message: Message) -> None:
     try:
         context = msgspec.json.decode(text, type=_Context)
     # An older broker delivers the number that the sender has set.
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return
     message.context = list(map(msgspec.structs.asdict, context.messages))
     message.context_omitted = context.omitted

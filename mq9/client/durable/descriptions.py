@@ -229,7 +229,7 @@ class Describer:
             return plain if "lost" in plain else {"convert": plain}
         try:
             record = only_closest(record_converters(kind), plain["json"], ValueError)
-        except (ValueError, TypeError):  # each run reports it
+        except ValueError, TypeError:  # each run reports it
             return {"convert": plain}
         member = None if record is None else declared.member_for(record, kind)
         return plain if member is None else _name_in(kind, member) | plain

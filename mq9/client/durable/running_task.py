@@ -1065,7 +1065,7 @@ class RunningTask:
                 await store_result(self.link, result, sends)
             elif sends:
                 await self.acknowledge(outcome="done", sends=sends)
-        except (Closed, DeliveryLost, TaskEnded):
+        except Closed, DeliveryLost, TaskEnded:
             raise
         except Exception as failure:
             # The program's own classes can raise anything while they become JSON.
@@ -1122,7 +1122,7 @@ class RunningTask:
         while True:
             try:
                 await self.link.command("TASK.GET", fields)
-            except (DeliveryLost, TaskEnded):
+            except DeliveryLost, TaskEnded:
                 return self.link.ends_itself
 
     async def update(self, *, state: str = "working", **fields: Any) -> None:

@@ -108,7 +108,7 @@ class ResultType:
         try:
             if isinstance(result, BYTES_TYPES) or (not self._has_union and is_plain(result)):
                 return StoredResult(result_value(result, _PLACE), {})
-        except (Mq9Error, RecursionError):
+        except Mq9Error, RecursionError:
             pass  # The result has half of a character, or contains itself, so it is described.
         describer = Describer()
         try:

@@ -207,7 +207,7 @@ def _check_keywords(bound: partial[Any], options: dict[str, Any]) -> None:
     """Report the options that the program may have meant for its function."""
     try:
         parameters = dict(signature_of(bound.func).parameters)
-    except (TypeError, ValueError):  # Some built-in functions have no signature.
+    except TypeError, ValueError:  # Some built-in functions have no signature.
         return
     takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
     positional = [
@@ -231,7 +231,7 @@ def _has_unknown_keyword(bound: partial[Any]) -> bool:
     """Whether a keyword is neither an option of the step nor a parameter of its function."""
     try:
         parameters = inspect.signature(bound.func, follow_wrapped=False).parameters
-    except (TypeError, ValueError):  # Some built-in functions have no signature.
+    except TypeError, ValueError:  # Some built-in functions have no signature.
         return False
     takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
     return not takes_any and not bound.keywords.keys() <= parameters.keys()

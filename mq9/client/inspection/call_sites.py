@@ -355,7 +355,7 @@ def _syntax_of(
     """
     try:
         nodes = list(ast.walk(ast.parse(source)))
-    except (SyntaxError, ValueError):  # the file has changed since its import
+    except SyntaxError, ValueError:  # the file has changed since its import
         return {}, {}
     parents = {child: node for node in nodes for child in ast.iter_child_nodes(node)}
     return parents, {

@@ -64,7 +64,7 @@ def is_in_except_clause(error: BaseException) -> bool:
 def _blocks_of(filename: str) -> _Blocks:
     try:
         tree = ast.parse("".join(linecache.getlines(filename)))
-    except (SyntaxError, ValueError):  # The file has changed since its import.
+    except SyntaxError, ValueError:  # The file has changed since its import.
         return _Blocks(has_source=False)
     blocks = _Blocks(has_source=bool(tree.body))
     for node in ast.walk(tree):

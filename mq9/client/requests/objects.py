@@ -361,7 +361,7 @@ class ObjectStore:
         )
         try:
             return base64.b64decode(reply["data"], validate=True)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise error(
                 "DATA_DAMAGED", reason=f"part {number} of the content is not base64"
             ) from None

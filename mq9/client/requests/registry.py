@@ -68,7 +68,7 @@ class RegistryCommands(CommandClient):
             # Without access control, the agent key of this user may show that it owns the agent.
             try:
                 fields["mailbox"] = (await self.mailbox_info(name)).mail_address
-            except (Forbidden, NotFound):
+            except Forbidden, NotFound:
                 raise refusal from None
             return await self.command("AGENT.EXCLUDE", fields=fields, timeout_s=timeout_s)
 

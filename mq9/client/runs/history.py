@@ -156,7 +156,7 @@ def input_json(values: Iterable[Any]) -> bytes:
 def _json_of(value: Any, stand_in: bytes | None = None) -> bytes:
     try:
         return _encode_input(value)
-    except (TypeError, ValueError, RecursionError, msgspec.MsgspecError):
+    except TypeError, ValueError, RecursionError, msgspec.MsgspecError:
         # An example is a dict whose keys have no order.
         return type(value).__name__.encode() if stand_in is None else stand_in
 

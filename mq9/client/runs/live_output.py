@@ -235,7 +235,7 @@ class PartSender:
                 await self._client.command(
                     "TASK.EMIT", lease.mail_address, self._task, fields=fields
                 )
-            except (Closed, DeliveryLost, TaskEnded):
+            except Closed, DeliveryLost, TaskEnded:
                 break
             except UnavailableError as failure:
                 if self._is_flushing:

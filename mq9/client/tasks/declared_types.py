@@ -276,7 +276,7 @@ def _substituted(kind: Any, arguments: dict[Any, Any]) -> Any:
 def _field_types_of_class(kind: Any) -> dict[str, Any]:
     try:
         hints = get_type_hints(kind, include_extras=True)
-    except (NameError, AttributeError, TypeError):  # The converter reports a name that it needs.
+    except NameError, AttributeError, TypeError:  # The converter reports a name that it needs.
         hints = {}
     if hasattr(kind, "model_fields"):
         private = {name: hints.get(name, Any) for name in kind.__private_attributes__}

@@ -378,7 +378,7 @@ class Task:
                     self.reader.address, payload, options, headers, None, head
                 )
             )
-        except (TaskChanged, TaskEnded):
+        except TaskChanged, TaskEnded:
             return False
         return True
 
@@ -445,7 +445,7 @@ class Task:
             fields["answer"] = self._client.sealer.seal_value(asker.agent, head, json)
         try:
             await self.reader.command("TASK.ANSWER", fields, msg_id=self._client.next_id())
-        except (TaskChanged, TaskEnded):
+        except TaskChanged, TaskEnded:
             return False
         return True
 

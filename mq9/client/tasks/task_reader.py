@@ -337,7 +337,7 @@ class TaskReader:
             return content
         try:
             return content.decode() if kind == TEXT else exact_json.decode(content)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise error(
                 "DATA_DAMAGED", reason="the result does not have the type of its reference"
             ) from None

@@ -51,7 +51,7 @@ def _listed_files(root: Path) -> dict[Path, File]:
     """The files that the manifest in `root` names; none if it is missing or corrupt."""
     try:
         listing = msgspec.json.decode(read_bytes(root / MANIFEST), type=_Listing)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return {}
     return {root / name: file for name, file in listing.files.items()}
 

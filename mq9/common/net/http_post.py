@@ -83,7 +83,7 @@ async def post(
         return Outcome(f"no response in {timeout_s:g} s")
     except _FailedError as failure:
         return Outcome(str(failure))
-    except (OSError, ValueError):  # their texts can contain the URL, or a part of the response
+    except OSError, ValueError:  # their texts can contain the URL, or a part of the response
         return Outcome("no valid HTTP response")
 
 
@@ -148,7 +148,7 @@ async def _resolve(place: _UrlParts) -> list[Any]:
     def look_up() -> None:
         try:
             found.set_result(socket.getaddrinfo(place.host, place.port, type=socket.SOCK_STREAM))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             found.set_result([])
 
     Thread(target=look_up, name="mq9-resolver", daemon=True).start()

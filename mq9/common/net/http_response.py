@@ -81,5 +81,5 @@ def _date_s(text: str) -> float:
     try:
         time = parsedate_to_datetime(text.replace(":60 ", ":59 "))  # a leap second
         return time.replace(tzinfo=time.tzinfo or UTC).timestamp()
-    except (ValueError, OverflowError, IndexError):
+    except ValueError, OverflowError, IndexError:
         return 0.0

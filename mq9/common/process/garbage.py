@@ -79,7 +79,7 @@ def count_private_bytes() -> int:
     """The resident memory without mapped files. Without /proc, it counts as constant."""
     try:
         _, resident, shared, *_ = map(int, Path("/proc/self/statm").read_text().split())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 1
     return max(1, (resident - shared) * mmap.PAGESIZE)
 

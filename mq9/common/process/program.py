@@ -215,7 +215,7 @@ def _port_user(host: str, port: int) -> str:
         )
         # only nats-server names its compiler
         version = info["version"] if isinstance(info, dict) and info.get("go") else ""
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return "another program"
     return (
         f"a nats-server {version!s:.20}"

@@ -141,7 +141,7 @@ def _parse(header: str) -> tuple[str, ConnectOptions]:
                 return f"user {user}", {"user": user, "password": password}
         elif scheme.lower() == "bearer" and value:
             return _token_name(value), {"token": value}
-    except (ValueError, binascii.Error):
+    except ValueError, binascii.Error:
         pass
     raise AuthenticationError(
         "credentials of the broker are needed: Basic, or Bearer with an API key or an access token"

@@ -391,7 +391,7 @@ def _without_parts(text: str) -> Message | None:
     """The message in a `sender_header`; None if another client has sent the message."""
     try:
         message: Message = parse_lenient(json.loads(shallow(text)), Message())
-    except (ValueError, ParseError):
+    except ValueError, ParseError:
         return None
     del message.parts[:]
     return message
@@ -434,6 +434,6 @@ def context_of(fields: dict[str, Any]) -> str:
         text = session.rpartition(".")[2].upper()
         try:
             return base64.b32decode(text + "=" * (-len(text) % 8)).decode()
-        except (binascii.Error, UnicodeDecodeError):
+        except binascii.Error, UnicodeDecodeError:
             return ""
     return next((message.context_id for message in _history("", fields["events"])), "")

@@ -308,7 +308,7 @@ class RemoteAgent:
                     return await list_tasks(
                         self._client, self._mail_address, request, is_match, read
                     )
-                except (Forbidden, NotFound):
+                except Forbidden, NotFound:
                     if not await open_with_key(self._client, self._mail_address):
                         text = f"ListTasks needs permission to read the mailbox of the agent, or its key in {VARIABLE}"
                         raise UnsupportedOperationError(text) from None
@@ -402,7 +402,7 @@ class RemoteAgent:
             # TASK.LIST scans all tasks. Most contexts have no such session, and end here.
             await self._client.mailbox_info(session)
             reply = await self._client.command("TASK.LIST", self._mail_address, fields=fields)
-        except (Forbidden, NotFound, RequestError):  # Sending reports what matters of these.
+        except Forbidden, NotFound, RequestError:  # Sending reports what matters of these.
             return False
         return bool(reply["tasks"])
 

@@ -71,7 +71,7 @@ def read_envelope(payload: bytes) -> Envelope | None:
         is_valid = isinstance(envelope["properties"]["delivery_info"], dict) and isinstance(
             envelope["body"], str
         )
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         return None
     return envelope if is_valid else None
 

@@ -440,7 +440,7 @@ class Router:
         properties = envelope["properties"]
         try:
             step = max(0, min(int(properties.get("priority") or 0), PRIORITY_MAX)) // 3
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             step = 0
         options: SendOptions = {
             "msg_id": msg_id,

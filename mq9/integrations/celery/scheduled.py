@@ -94,7 +94,7 @@ def _described(envelope: Envelope, consumer: Any, worker: str) -> dict[str, Any]
         args, kwargs, _ = consumer.channel.Message(
             envelope, channel=consumer.channel, accept=consumer.accept
         ).decode()
-    except (KombuError, ValueError, TypeError, KeyError):
+    except KombuError, ValueError, TypeError, KeyError:
         args, kwargs = headers.get("argsrepr"), headers.get("kwargsrepr")
     request = {
         "id": headers.get("id"),

@@ -203,7 +203,7 @@ def _seconds(name: str, value: Any) -> float:
     try:
         if 1 <= float(value) <= highest:
             return float(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         pass
     raise ImproperlyConfigured(
         f"the mq9 option `{name}` must be a number of seconds from 1 to {highest}, not {value!r}"

@@ -254,7 +254,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         envelope["properties"]["delivery_tag"] = tag
         try:
             return self.Message(envelope, channel=self)
-        except (ValueError, TypeError, AttributeError):
+        except ValueError, TypeError, AttributeError:
             self.basic_reject(tag)
             return None
 

@@ -187,7 +187,7 @@ class ToolCall(NamedTuple):
         """Build the question for a person who decides about the call. Raises TaskFailed."""
         try:
             arguments = msgspec.json.decode(self.arguments)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             arguments = self.arguments
         return {verb: self.name, **fitted({"arguments": arguments}, self.name)}
 

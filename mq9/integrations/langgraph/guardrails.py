@@ -72,7 +72,7 @@ def _sees_response(wrapper: Callable[..., Any]) -> bool:
     handler = list(inspect.signature(wrapper).parameters)[-1]
     try:
         nodes = list(ast.walk(ast.parse(textwrap.dedent(inspect.getsource(wrapper)))))
-    except (OSError, SyntaxError):
+    except OSError, SyntaxError:
         return True
     results = [each.value for each in nodes if isinstance(each, ast.Return)]
     results = [each.value if isinstance(each, ast.Await) else each for each in results]

@@ -220,7 +220,7 @@ def _is_json(value: Any) -> bool:
     try:
         copy = json.loads(json.dumps(value, allow_nan=False))
         return repr(copy) == repr(with_plain_floats(value))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
 
 

@@ -81,7 +81,7 @@ class ResponseReader:
             return ""
         try:
             event = msgspec.json.decode(data)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
             return ""
         if not isinstance(event, dict):
             return ""

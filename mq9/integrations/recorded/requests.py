@@ -64,7 +64,7 @@ def identity_of(request: Any) -> Identity:
     body, model, is_stream = request.content, "", False
     try:
         decoded = msgspec.json.decode(body)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         # A form has a random boundary. A request without a body has its input in the query.
         boundary = request.headers.get("content-type", "").partition("boundary=")[2]
         body = body.replace(boundary.encode(), b"") if boundary else body or request.url.query

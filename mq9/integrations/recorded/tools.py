@@ -196,6 +196,6 @@ def _json_of(value: Any) -> bytes:
     try:
         json = encode_json(value, "an argument")
         msgspec.json.decode(json)  # It refuses some numbers.
-    except (Mq9Error, msgspec.MsgspecError, RecursionError):
+    except Mq9Error, msgspec.MsgspecError, RecursionError:
         return b""
     return json

@@ -78,7 +78,7 @@ class ProcessTarget:
             reply = await client.request(
                 call.full_subject, call.payload, REPLY_S, headers=dict(call.headers) or None
             )
-        except (nats.errors.Error, OSError):
+        except nats.errors.Error, OSError:
             return None
         return reply.data
 

@@ -55,7 +55,7 @@ class Count:
                 "counter", b"%b %b" % (entry.value or b"", name), entry.revision
             )
             self._newest = max(self._newest, self.confirmed[name])
-        except (KeyWrongLastSequenceError, NoStreamResponseError):  # a program would apply it again
+        except KeyWrongLastSequenceError, NoStreamResponseError:  # a program would apply it again
             self.rejected.add(name)
         except FAILURES:
             self.unknown.add(name)

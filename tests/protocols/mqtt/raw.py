@@ -280,7 +280,7 @@ class RawDevice:
     def _read(self, size: int) -> bytes:
         try:
             data = self._input.read(size)
-        except (ConnectionError, ssl.SSLError):
+        except ConnectionError, ssl.SSLError:
             data = b""
         if len(data) < size:
             raise Closed(self.unread)

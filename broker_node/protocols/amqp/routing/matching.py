@@ -60,7 +60,7 @@ def texts_of_arguments(arguments: Mapping[str, Any]) -> Texts:
     """Return the arguments of a binding as sorted pairs of texts. Raises AmqpError."""
     try:
         return texts_of_table(encode.field_table(dict(arguments))[LENGTH_BYTES:])
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise refused("an argument of the binding has a value that mq9 cannot compare") from None
 
 

@@ -210,7 +210,7 @@ class Parser:
                 )
             fields: base.Frame = object.__new__(commands.INDEX_MAPPING[int.from_bytes(index)])
             fields.unmarshal(payload[_INDEX_BYTES:])
-        except (ValueError, LookupError, ArithmeticError, OSError, RecursionError, struct.error):
+        except ValueError, LookupError, ArithmeticError, OSError, RecursionError, struct.error:
             raise AmqpError(
                 Code.SYNTAX_ERROR, f"the method {index.hex()} is unknown or malformed"
             ) from None

@@ -177,7 +177,7 @@ def _exact_entries(text: bytes) -> Values:
     """Return the entries in amqp-headers that a publisher may have set; none if it is corrupt."""
     try:
         table = read_table(b64decode(text))
-    except (ValueError, AmqpError):
+    except ValueError, AmqpError:
         return {}
     return {name: value for name, value in table.items() if not looks_like_own_bytes(name)}
 

@@ -145,6 +145,6 @@ def _delay_s(text: bytes) -> float:
         return min(duration_in(text) or 0.0, _DELAY_NS_MAX / SECOND_NS)
     try:
         delay_ns = msgspec.json.decode(shallow(text), type=_Nak).delay
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return 0.0
     return min(max(delay_ns, 0), _DELAY_NS_MAX) / SECOND_NS

@@ -121,7 +121,7 @@ def _parse(payload: bytes) -> _Body:
     if payload.startswith(b"{"):
         try:
             return _bodies.decode(shallow(payload))
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return read_body(payload, _Body)  # It is slower, and more tolerant.
     is_number = payload.isdigit() and len(payload) <= _BATCH_DIGITS_MAX
     return _Body(batch=int(payload) if is_number else 1)

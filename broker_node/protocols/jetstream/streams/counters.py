@@ -62,5 +62,5 @@ def _staged_total(stream: Stream, subject: bytes) -> int:
     try:
         payload = shallow(entry.message.payload) if entry is not None else b""
         return int(msgspec.json.decode(payload, type=_Counter).val)
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         raise JetStreamError(400, 10172, "message counter is broken") from None

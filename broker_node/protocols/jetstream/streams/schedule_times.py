@@ -46,7 +46,7 @@ def next_ms(options: Options, previous_ms: int, now_ms: int) -> int:
                 Annotated[datetime, msgspec.Meta(tz=True)],
             )
             return milliseconds(time)
-        except (msgspec.ValidationError, OverflowError):
+        except msgspec.ValidationError, OverflowError:
             raise _invalid("@at needs a time such as 2030-01-31T09:00:00Z") from None
     if pattern.startswith(_EVERY):
         every_s = duration_in(pattern[len(_EVERY) :]) or 0

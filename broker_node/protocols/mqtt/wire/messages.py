@@ -314,7 +314,7 @@ def _exact_pairs(text: bytes) -> Pairs | None:
         return None
     try:
         pairs = _PAIRS.decode(text)
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         return None
     if len(pairs) > _LINES_MAX or any("\0" in name + value for name, value in pairs):
         return None
