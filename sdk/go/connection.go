@@ -82,7 +82,7 @@ type ConnectOptions struct {
 	Tenant string
 	// Logger gets what no call can return, for example that a consumer retries; slog.Default() by default.
 	Logger *slog.Logger
-	// Key is the key file of this program for sealed messages, or its content; the variable MQ9_KEY by default. It needs Go 1.26.
+	// Key is the key file of this program for sealed messages, or its content; the variable MQ9_KEY by default.
 	Key string
 	// Agents is the file with the public keys of other agents, or its content; the variable MQ9_AGENTS by default.
 	Agents string

@@ -1,5 +1,3 @@
-//go:build go1.26
-
 package mq9
 
 // The cryptography of sealed messages, all from the standard library. docs/design/encryption.md#envelope has the format.
@@ -22,7 +20,6 @@ import (
 )
 
 const (
-	canSeal        = true
 	envelopeInfo   = "mq9-sealed-1"
 	signatureBytes = 64
 	headStart      = publicBytes + 2 // in the signed part

@@ -12,8 +12,8 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"strconv"
 	"time"
+	"uuid"
 )
 
 const (
@@ -145,22 +145,7 @@ func (t *RunningTask) UUID(ctx context.Context) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	return decide(ctx, f, f.name, func(string) (string, error) { return newUUID(), nil })
-}
-
-// newUUID returns a UUID of version 4.
-func newUUID() string {
-	digits := randomHex(16)
-	variant := strconv.FormatInt(8+rand.Int64N(4), 16)
-	return fmt.Sprintf(
-		"%s-%s-4%s-%s%s-%s",
-		digits[:8],
-		digits[8:12],
-		digits[13:16],
-		variant,
-		digits[17:20],
-		digits[20:],
-	)
+	return decide(ctx, f, f.name, func(string) (string, error) { return uuid.NewV4().String(), nil })
 }
 
 // Random returns a generator for one goroutine. Each replay gets the same numbers from it. They are

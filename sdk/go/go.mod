@@ -1,16 +1,16 @@
 module mq9/sdk/go
 
-go 1.23.0
+go 1.27.0
 
 require (
-	github.com/nats-io/nats.go v1.48.0
-	github.com/nats-io/nkeys v0.4.11
-	golang.org/x/text v0.24.0
+	github.com/nats-io/nats.go v1.56.0
+	github.com/nats-io/nkeys v1.0.0
+	golang.org/x/text v0.45.0
 )
 
 require (
-	github.com/klauspost/compress v1.18.0 // indirect
+	github.com/klauspost/compress v1.20.0 // indirect
 	github.com/nats-io/nuid v1.0.1 // indirect
-	golang.org/x/crypto v0.37.0 // indirect
-	golang.org/x/sys v0.32.0 // indirect
+	golang.org/x/crypto v0.57.0 // indirect
+	golang.org/x/sys v0.48.0 // indirect
 )

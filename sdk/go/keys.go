@@ -138,12 +138,6 @@ func readKeys(source string, form keyForm, logger *slog.Logger) ([]*sealKey, err
 	if source == "" {
 		return nil, nil
 	}
-	if !canSeal {
-		return nil, noKey(
-			"encryption needs Go 1.26 or newer, and this program was built with %s",
-			runtime.Version(),
-		)
-	}
 	place, text := form.option, source
 	if !containsKey.MatchString(source) {
 		var err error

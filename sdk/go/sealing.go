@@ -280,12 +280,12 @@ func (k *keyring) openJSON(value json.RawMessage, kind string) (opened, error) {
 	if !isSealed {
 		return opened{}, notSealed("the %s of a sealed task is missing or plain", kind)
 	}
-	end := strings.LastIndex(text, " ")
-	envelope, err := base64.StdEncoding.DecodeString(text[end+1:])
-	if end < 0 || err != nil {
+	label, encoded, hasLabel := strings.CutLast(text, " ")
+	envelope, err := base64.StdEncoding.DecodeString(encoded)
+	if !hasLabel || err != nil {
 		return opened{}, notSealed("the %s is altered", kind)
 	}
-	content, err := k.open(text[:end], envelope)
+	content, err := k.open(label, envelope)
 	switch {
 	case err != nil:
 		return opened{}, err

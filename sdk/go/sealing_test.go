@@ -1,5 +1,3 @@
-//go:build go1.26
-
 package mq9
 
 // What only programs in Go do with sealed messages. sdk/conformance/test_habits.py starts the broker for these tests.

@@ -21,11 +21,8 @@ type researcher struct{ modelCalls, outsideCalls atomic.Int64 }
 
 func (r *researcher) write(_ context.Context, task *RunningTask) (struct{ Text string }, error) {
 	r.modelCalls.Add(1)
-	return struct{ Text string }{
-			strings.Repeat(modelText(), 10_000),
-		}, task.Emit(
-			".",
-		) // it becomes an object
+	text := strings.Repeat(modelText(), 10_000) // it becomes an object
+	return struct{ Text string }{text}, task.Emit(".")
 }
 
 func (r *researcher) research(ctx context.Context, task *RunningTask) (any, error) {

@@ -128,10 +128,8 @@ func fieldsOf(value reflect.Value) map[string]reflect.Value {
 		return map[string]reflect.Value{"value": value}
 	}
 	all := map[string]reflect.Value{}
-	for index := range value.NumField() {
-		field := value.Field(index)
-		all[value.Type().Field(index).Name] = reflect.NewAt(field.Type(), field.Addr().UnsafePointer()).
-			Elem()
+	for field, part := range value.Fields() {
+		all[field.Name] = reflect.NewAt(field.Type, part.Addr().UnsafePointer()).Elem()
 	}
 	return all
 }

@@ -229,17 +229,16 @@ type idParts struct {
 
 // splitID: form is what an error says about a correct id.
 func splitID(id, form string, keys *keyring) (idParts, error) {
-	end := strings.LastIndex(id, "/")
-	name := id[end+1:]
+	address, name, _ := strings.CutLast(id, "/")
 	sealed := sealedTaskID.FindStringSubmatch(name)
-	if end < 1 || name == "" || sealed == nil && strings.Contains(name, ".") {
+	if address == "" || name == "" || sealed == nil && strings.Contains(name, ".") {
 		return idParts{}, invalidRequest("%q is not the id of %s", id, form)
 	}
 	if sealed == nil {
-		return idParts{address: id[:end], name: name}, nil
+		return idParts{address: address, name: name}, nil
 	}
 	agent, err := keys.nameOf(sealed[2])
-	return idParts{id[:end], sealed[1], sealed[2], sealed[3], agent}, err
+	return idParts{address, sealed[1], sealed[2], sealed[3], agent}, err
 }
 
 // String is the inverse of splitID.

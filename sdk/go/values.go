@@ -165,13 +165,9 @@ func failingPart(value reflect.Value, path string, depth int) string {
 			}
 		}
 	case reflect.Struct:
-		for index := range value.NumField() {
-			if isFailing(value.Field(index)) {
-				return failingPart(
-					value.Field(index),
-					path+"."+value.Type().Field(index).Name,
-					depth+1,
-				)
+		for field, part := range value.Fields() {
+			if isFailing(part) {
+				return failingPart(part, path+"."+field.Name, depth+1)
 			}
 		}
 	}
