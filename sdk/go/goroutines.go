@@ -39,13 +39,15 @@ var (
 var ioPackages = []string{
 	"net.",
 	"net/http.",
+	"net/http/internal/", // HTTP/2
 	"database/sql.",
 	"os/exec.",
 	"golang.org/x/net/",
 	"google.golang.org/grpc",
 }
 
-// These parts of the client start goroutines for their own work, also from that of a function.
+// These parts of the client start goroutines for their own work, also from that of a function. They
+// must use a go statement: with WaitGroup.Go, the outermost function would be one of package sync.
 var ownWorkers = []string{
 	".(*Consumer).",
 	".(*connection).",
