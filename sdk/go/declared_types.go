@@ -279,5 +279,7 @@ func isInlined(field reflect.StructField) bool {
 }
 
 func decodesItself(kind reflect.Type) bool {
-	return reflect.PointerTo(kind).Implements(reflect.TypeFor[json.Unmarshaler]())
+	pointer := reflect.PointerTo(kind)
+	_, readsTokens := pointer.MethodByName("UnmarshalJSONFrom") // see encodesItself
+	return readsTokens || pointer.Implements(reflect.TypeFor[json.Unmarshaler]())
 }

@@ -72,8 +72,7 @@ func (r *typeReport) visitFields(
 	seen map[reflect.Type]bool,
 ) {
 	var names []string
-	for index := range kind.NumField() {
-		field := kind.Field(index)
+	for field := range kind.Fields() {
 		tag, inner := field.Tag.Get("json"), place+"."+field.Name
 		name, options, _ := strings.Cut(tag, ",")
 		name = orDefault(name, field.Name)
@@ -93,7 +92,10 @@ func (r *typeReport) visitFields(
 
 func encodesItself(kind reflect.Type) bool {
 	pointer := reflect.PointerTo(kind)
-	return pointer.Implements(reflect.TypeFor[json.Marshaler]()) ||
+	// By name, because GOEXPERIMENT=nojsonv2 removes the package of this interface.
+	_, writesTokens := pointer.MethodByName("MarshalJSONTo")
+	return writesTokens || pointer.Implements(reflect.TypeFor[json.Marshaler]()) ||
+		pointer.Implements(reflect.TypeFor[encoding.TextAppender]()) ||
 		pointer.Implements(reflect.TypeFor[encoding.TextMarshaler]())
 }
 

@@ -6,6 +6,8 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"encoding/json/jsontext"
+	jsonv2 "encoding/json/v2"
 	"errors"
 	"fmt"
 	"log"
@@ -178,7 +180,7 @@ func TestInvalidValueFailsAtOnce(t *testing.T) {
 		`{"id":1.5}`:   "typedOrder.id",
 		`{"id":1,"items":[{"euros":` + largeID + `}]}`: "items[0].euros: a float64 would round",
 		`{"id":1,"size":[1,2,3]}`:                      "size: a [2]uint8 cannot have 3 items",
-		`{"id":1,"size":[1,256]}`:                      "Size",
+		`{"id":1,"size":[1,256]}`:                      "typedOrder.size.1",
 		`{"id":1,"due":"tomorrow"}`:                    "due: parsing time",
 		`{}`:                                           "id is missing",
 		`null`:                                         "it is null",
@@ -197,6 +199,32 @@ func TestInvalidValueFailsAtOnce(t *testing.T) {
 			}
 		}
 	}
+}
+
+// tokenList has only the methods of encoding/json/v2. As an array, it could not have three items.
+type tokenList [1]struct {
+	items []int
+	Done  chan bool
+}
+
+func (l tokenList) MarshalJSONTo(encoder *jsontext.Encoder) error {
+	return jsonv2.MarshalEncode(encoder, l[0].items)
+}
+
+func (l *tokenList) UnmarshalJSONFrom(decoder *jsontext.Decoder) error {
+	return jsonv2.UnmarshalDecode(decoder, &l[0].items)
+}
+
+func TestTypeWithMethodsOfJSONv2(t *testing.T) {
+	count := func(ctx context.Context, _ *RunningTask, input tokenList) (int, error) {
+		stored, err := Step(ctx, "copy", func(context.Context, *RunningTask) (tokenList, error) {
+			return input, nil
+		})
+		return len(stored[0].items), err
+	}
+	outcome := mustSimulate(t, Typed(count), []int{1, 2, 3}, Script{})
+	expectEqual(t, outcome.Result, 3.0)
+	expectEqual(t, len(outcome.Warnings), 0)
 }
 
 func TestTypedInputs(t *testing.T) {
