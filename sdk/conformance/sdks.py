@@ -21,7 +21,7 @@ from tests.interop.programs import COPY_JARS, JVM, MAVEN, Program, prepare
 
 SDK: Final = Path(__file__).parents[1]
 
-JAVAC: Final = ("--release=17", "-sourcepath", "src/main/java:src/test/java")
+JAVAC: Final = ("--release=25", "-sourcepath", "src/main/java:src/test/java")
 # javac finds all classes that they need
 JAVA_TESTS: Final = tuple(
     f"src/test/java/{name}.java"

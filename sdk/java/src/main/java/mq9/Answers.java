@@ -41,7 +41,7 @@ record Answers(Type type, AskOptions options, boolean isSealed) {
             return "the broker has not checked that an approver has given the answer";
         }
         List<Object> meanings = meaningsOf(Row.resultIn(value));
-        String problem = isSealed ? null : problemOf(meanings.get(meanings.size() - 1));
+        String problem = isSealed ? null : problemOf(meanings.getLast());
         return problem == null ? UNFIT : problem;
     }
 

@@ -2,7 +2,6 @@ package mq9;
 
 import java.time.Duration;
 import java.util.ArrayList;
-import java.util.Collections;
 import java.util.Comparator;
 import java.util.List;
 import java.util.Map;
@@ -139,12 +138,11 @@ final class Cleanup implements Waits.Ending {
             throw Failures.<RuntimeException>rethrow(thrown); // the next attempt may get further
         }
         List<Step.Plan> plans =
-                new ArrayList<>(
-                        collecting.cleanups.stream()
-                                .sorted(Comparator.comparingLong(Compensation::position))
-                                .map(Compensation::plan)
-                                .toList());
-        Collections.reverse(plans);
+                collecting.cleanups.stream()
+                        .sorted(Comparator.comparingLong(Compensation::position))
+                        .map(Compensation::plan)
+                        .toList()
+                        .reversed();
         List<String> problems = new ArrayList<>();
         for (Step.Plan plan : plans) {
             own.branches.current().last =

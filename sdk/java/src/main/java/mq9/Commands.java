@@ -664,7 +664,7 @@ public class Commands {
         Mq9Exception lost = null;
         for (int first = 0; first < msgIds.size(); first += ACK_IDS_MAX) {
             List<Long> batch = msgIds.subList(first, Math.min(first + ACK_IDS_MAX, msgIds.size()));
-            body.put("msg_id", batch.get(batch.size() - 1)); // older brokers know no other field
+            body.put("msg_id", batch.getLast()); // older brokers know no other field
             if (options != null) {
                 body.put("msg_ids", batch);
             }

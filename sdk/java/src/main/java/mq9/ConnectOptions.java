@@ -189,8 +189,8 @@ public final class ConnectOptions extends Options<ConnectOptions> {
 
     /**
      * Runs the functions of workers, and the background work of the client: many tasks that block.
-     * By default, these are daemon threads. On Java 21 and newer, {@code
-     * Executors.newVirtualThreadPerTaskExecutor()} is a good choice.
+     * By default, these are daemon threads. {@code Executors.newVirtualThreadPerTaskExecutor()} is
+     * a good choice.
      */
     public ConnectOptions executor(Executor executor) {
         return set("executor", executor);

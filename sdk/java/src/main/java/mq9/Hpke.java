@@ -20,7 +20,7 @@ import javax.crypto.spec.SecretKeySpec;
  * One message of HPKE (RFC 9180) in its base mode, with DHKEM(P-256, HKDF-SHA256), HKDF-SHA256 and
  * AES-128-GCM.
  *
- * <p>Java 17 has all parts of it, and this class only connects them. The conformance suite checks
+ * <p>The JDK has all parts of it, and this class only connects them. The conformance suite checks
  * it with the numbers of appendix A.3.
  */
 final class Hpke {

@@ -242,7 +242,7 @@ final class Journal {
                 later.isAfterVoid = true;
             }
         }
-        voidedId = records.get(records.size() - 1).began.id;
+        voidedId = records.getLast().began.id;
         voidedPosition = position;
         record.wasVoided = true;
         record.voidedAt = last + 1;

@@ -39,8 +39,7 @@ final class P256 {
             parameters.init(new ECGenParameterSpec("secp256r1"));
             return parameters.getParameterSpec(ECParameterSpec.class);
         } catch (GeneralSecurityException missing) {
-            throw new IllegalStateException(
-                    "this Java runtime has no curve P-256: add the module jdk.crypto.ec", missing);
+            throw new IllegalStateException("this Java runtime has no curve P-256", missing);
         }
     }
 
@@ -101,10 +100,7 @@ final class P256 {
         return signer.sign();
     }
 
-    /**
-     * Java 17 before 17.0.3 accepts a signature of zeros (CVE-2022-21449), so this checks the range
-     * of r and s itself.
-     */
+    /** The program can install any security provider, so this checks the range of r and s. */
     static boolean verify(PublicKey key, byte[] text, byte[] signature)
             throws GeneralSecurityException {
         Signature verifier = Signature.getInstance(ECDSA);

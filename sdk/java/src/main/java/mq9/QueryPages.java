@@ -66,7 +66,7 @@ final class QueryPages {
         } else if (page.lastMsgId() != null) {
             fromId = Math.max(firstId, page.lastMsgId() + 1);
         } else if (!messages.isEmpty()) {
-            fromId = messages.get(messages.size() - 1).msgId() + 1;
+            fromId = messages.getLast().msgId() + 1;
         }
         isStalled = fromId == firstId;
         return new Wire.Batch(messages, page.lease(), page.next(), page.lastMsgId(), page.endId());

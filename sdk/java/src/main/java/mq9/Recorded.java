@@ -75,7 +75,7 @@ final class Recorded {
 
     /** Returns the last row of the record, or null if it has none. */
     Row lastRow() {
-        return rows.isEmpty() ? null : rows.get(rows.size() - 1);
+        return rows.isEmpty() ? null : rows.getLast();
     }
 
     /** All questions without a name have the same one, so their text counts too. */

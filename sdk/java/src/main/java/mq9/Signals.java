@@ -193,9 +193,7 @@ final class Signals {
             long remainingMs =
                     wait.untilMs == 0 ? Long.MAX_VALUE : wait.untilMs - run.store.nowMs();
             boolean hasMore =
-                    read(
-                            wait.signalsAfter,
-                            Math.min(Math.max(remainingMs, 0), Task.WAIT.toMillis()));
+                    read(wait.signalsAfter, Math.clamp(remainingMs, 0, Task.WAIT.toMillis()));
             if (remainingMs <= 0 && !hasMore) {
                 return;
             }

@@ -189,7 +189,7 @@ final class SimulatedBroker extends Connection {
     private boolean endQuestion(Stored stored, long waitEndMs) {
         Fields update = stored.lastUpdate;
         List<Fields> marks = update.object("snapshot").object(Snapshot.RECORD).list("marks");
-        Fields mark = marks.isEmpty() ? new Fields(Map.of()) : marks.get(marks.size() - 1);
+        Fields mark = marks.isEmpty() ? new Fields(Map.of()) : marks.getLast();
         Object wording = update.map().get("event");
         onReached(stored, mark.text("name"));
         onReached(stored, wording);
@@ -299,7 +299,7 @@ final class SimulatedBroker extends Connection {
         if (isWaiting) { // the clock jumps to the next signal when the run has ended
             Event.sleep(Wire.duration(body.number("max_wait_ms") / 1000.0));
         }
-        byte[] reply = reply(command, tokens.get(tokens.size() - 1), body);
+        byte[] reply = reply(command, tokens.getLast(), body);
         if (body.has("wait") || body.has("state")) {
             return reply;
         }

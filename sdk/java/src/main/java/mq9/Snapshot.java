@@ -279,17 +279,17 @@ final class Snapshot {
             Fields mark = marks.isEmpty() ? new Fields(Map.of()) : marks.get(answered.size());
             Asked asked = asked((List<?>) entry, mark, firstId);
             if (!answered.isEmpty()) {
-                Asked previous = answered.get(answered.size() - 1);
+                Asked previous = answered.getLast();
                 previous.isRepeated = Objects.equals(previous.question, asked.question);
             }
             answered.add(asked);
         }
-        Asked last = answered.isEmpty() ? null : answered.get(answered.size() - 1);
+        Asked last = answered.isEmpty() ? null : answered.getLast();
         if (last == null || last.row.value != null) {
             return;
         }
         if (isContinued) {
-            interrupted = answered.remove(answered.size() - 1);
+            interrupted = answered.removeLast();
             interrupted.sealedId = sealedId;
             return;
         }

@@ -130,7 +130,7 @@ final class Trimming {
 
     /** The field {@code free} of a TASK.UPDATE. */
     Map<String, Object> freeFields(List<Row> rows) {
-        List<Long> range = List.of(rows.get(0).number, rows.get(rows.size() - 1).number);
+        List<Long> range = List.of(rows.getFirst().number, rows.getLast().number);
         List<String> children =
                 rows.stream()
                         .filter(row -> row.kind.equals(Row.RESULT))

@@ -96,7 +96,7 @@ record FormPrograms(Runs runs, AtomicInteger offerRuns) implements WorkFunction 
                 step(task, item, item);
             } catch (Exception failure) {
                 step(task, "fallback", "fallback");
-                if (item.equals(items.get(items.size() - 1))) {
+                if (item.equals(items.getLast())) {
                     throw new RetryLater(Duration.ZERO, "later", failure);
                 }
             }
