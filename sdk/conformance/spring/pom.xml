@@ -5,12 +5,16 @@
   <parent>
     <groupId>org.springframework.boot</groupId>
     <artifactId>spring-boot-dependencies</artifactId>
-    <version>3.4.5</version>
+    <version>4.2.1</version>
     <relativePath/>
   </parent>
   <groupId>example</groupId>
   <artifactId>shop</artifactId>
   <version>1</version>
+
+  <properties>
+    <maven.compiler.release>25</maven.compiler.release>
+  </properties>
 
   <dependencies>
     <dependency>
@@ -24,7 +28,7 @@
     <dependency>
       <groupId>io.nats</groupId>
       <artifactId>jnats</artifactId>
-      <version>2.26.3</version>
+      <version>2.26.4</version>
     </dependency>
   </dependencies>
 </project>

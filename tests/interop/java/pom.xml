@@ -5,11 +5,14 @@
   <groupId>mq9</groupId>
   <artifactId>interop</artifactId>
   <version>0</version>
+  <properties>
+    <maven.compiler.release>25</maven.compiler.release>
+  </properties>
   <dependencies>
     <dependency>
       <groupId>io.nats</groupId>
       <artifactId>jnats</artifactId>
-      <version>2.26.2</version>
+      <version>2.26.4</version>
     </dependency>
   </dependencies>
 </project>

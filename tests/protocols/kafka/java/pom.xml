@@ -5,6 +5,9 @@
   <groupId>mq9</groupId>
   <artifactId>kafka</artifactId>
   <version>0</version>
+  <properties>
+    <maven.compiler.release>25</maven.compiler.release>
+  </properties>
   <dependencies>
     <dependency>
       <groupId>org.apache.kafka</groupId>
