@@ -20,7 +20,6 @@ from tests.integrations.frameworks.watching import next_question
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
 
-NODE_MIN = 22  # of both frameworks
 REQUESTS = ["model 0", "model 1", "model 2"]
 
 
@@ -28,9 +27,6 @@ REQUESTS = ["model 0", "model 1", "model 2"]
 def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A copy of the examples, with the packed client and their dependencies."""
     built, folder = source("js"), tmp_path_factory.mktemp("examples")
-    version = subprocess.check_output(["node", "-p", "parseInt(process.versions.node)"], text=True)
-    if int(version) < NODE_MIN:
-        pytest.skip(f"the frameworks need Node.js {NODE_MIN}")
     shutil.copytree(built / "examples", folder, dirs_exist_ok=True)
     quiet = ("--ignore-scripts", "--loglevel=error")
     subprocess.run(["npm", "pack", *quiet, "--pack-destination", folder], cwd=built, check=True)

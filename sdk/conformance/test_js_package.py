@@ -77,7 +77,7 @@ def test_js_bundles_run_alone(project: Path, shared_server: ServerProcess, tmp_p
     """`import` and `require` also get the same classes."""
     bundle = ("node_modules/.bin/esbuild", "main.mts", "--bundle", "--platform=node")
     for form, name in (("esm", "main.mjs"), ("cjs", "main.cjs")):
-        run(project, *bundle, "--target=node20", f"--format={form}", f"--outfile={tmp_path / name}")
+        run(project, *bundle, "--target=node26", f"--format={form}", f"--outfile={tmp_path / name}")
         result, refusal = run(tmp_path, "node", name, MQ9_URL=shared_server.url).splitlines()
         assert result == "5 true"
         assert "contains no seed" in refusal

@@ -87,7 +87,7 @@ async function alone(chat, seen) {
   const messages = [];
   for (const prompt of chat.prompts) {
     const agent = newAgent(chat, seen);
-    for (let next = { role: "user", content: prompt }; next.content.length; ) {
+    for (let next = { role: "user", content: prompt }; next.content.length;) {
       messages.push(next);
       const result = await agent.generate({ messages });
       messages.push(...result.responseMessages);

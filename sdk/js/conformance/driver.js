@@ -345,7 +345,7 @@ class Actor {
       this.#lingers = true;
       emit({ id, ok: null });
     } else if (call === "block") {
-      for (const endMs = performance.now() + args[0] * 1000; performance.now() < endMs; );
+      for (const endMs = performance.now() + args[0] * 1000; performance.now() < endMs;);
       emit({ id, ok: null });
     } else if (call === "branch") {
       const act = () => new Actor(id, this.script).act();

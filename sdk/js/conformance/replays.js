@@ -333,7 +333,7 @@ describe("replay", { concurrency: true }, () => {
         const machine = await task.step("create", () => effects.push("create"));
         await task.onAbort("delete", () => onUndone(machine));
         const stop = task.waitFor("stop");
-        for (let turn = task.snapshot ?? 0; turn < 20; ) {
+        for (let turn = task.snapshot ?? 0; turn < 20;) {
           await task.step("think", () => effects.push(turn));
           await task.save(++turn);
           if (turn % 7 === 0) throw new RetryLater(0);

@@ -77,10 +77,9 @@ export class AckSender {
   wait(msgId: number): Promise<boolean> {
     let waiter = this.#waiters.get(msgId);
     if (!waiter) {
-      let settle: Waiter["settle"] = () => {};
-      const promise = new Promise<boolean>((resolve, reject) => {
-        settle = (result) => (typeof result === "boolean" ? resolve(result) : reject(result));
-      });
+      const { promise, resolve, reject } = Promise.withResolvers<boolean>();
+      const settle: Waiter["settle"] = (result) =>
+        typeof result === "boolean" ? resolve(result) : reject(result);
       waiter = { promise, settle };
       this.#waiters.set(msgId, waiter);
     }

@@ -95,7 +95,7 @@ async function isTemporary({ fs, path }: Node, folder: string): Promise<boolean>
     kinds.set((place.split(" ")[4] ?? "").replaceAll("\\040", " "), source.split(" ")[0] ?? "");
   }
   let existing = path.resolve(folder); // a folder that does not exist is no mount
-  for (let real: string | undefined; real === undefined; ) {
+  for (let real: string | undefined; real === undefined;) {
     real = await fs.realpath(existing).catch(() => undefined);
     existing = real ?? path.dirname(existing);
   }

@@ -93,9 +93,7 @@ export class Dispatcher {
     call.forked = hasJustStarted || !hasArguments(call);
     const pending = { operation, origin, onAbort: () => this.#drop(call) } as Pending;
     return untraced(() => {
-      pending.promise = new Promise((resolve, reject) =>
-        Object.assign(pending, { resolve, reject }),
-      );
+      Object.assign(pending, Promise.withResolvers());
       this.#pending.set(call, pending);
       operation.signal?.addEventListener("abort", pending.onAbort);
       this.#tell(() => {

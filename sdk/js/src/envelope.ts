@@ -29,9 +29,6 @@ const suite = new CipherSuite({
   aead: new Aes128Gcm(),
 });
 
-/** The types of Node.js 20 have no global `CryptoKey`, and programs check these declarations too. */
-type CryptoKey = Awaited<ReturnType<typeof crypto.subtle.importKey>>;
-
 /** The name of an agent and its two public points. */
 export interface Key {
   name: string;

@@ -158,7 +158,7 @@ export class PartSender {
   /** The parts of the next request. */
   #takeBatch(): Unsent[] {
     const parts: Unsent[] = [];
-    for (let sizeBytes = 0; this.#unsent.size && parts.length < REQUEST_PARTS_MAX; ) {
+    for (let sizeBytes = 0; this.#unsent.size && parts.length < REQUEST_PARTS_MAX;) {
       sizeBytes += (this.#unsent.get(this.#number) as Unsent).sizeBytes;
       if (sizeBytes > REQUEST_BYTES_MAX) break;
       parts.push(this.#takeOldest());

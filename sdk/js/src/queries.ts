@@ -55,7 +55,7 @@ export async function* allMessages(
 ): AsyncGenerator<Message, void, void> {
   const pages = new QueryPages(client, mailAddress, options);
   let endId: number | undefined;
-  for (let count = 0; ; ) {
+  for (let count = 0; ;) {
     const page = await pages.read(endId);
     endId = page.endId ?? endId ?? page.lastMsgId;
     const lastId = endId ?? Infinity;

@@ -17,7 +17,7 @@ export async function openReadOnlyRun(
   const store = new StepStore(link, name);
   let snapshot = await readSnapshot(link, name);
   // A worker can save between the two reads of an open task.
-  for (let floor = -1; floor !== snapshot.floor; ) {
+  for (let floor = -1; floor !== snapshot.floor;) {
     floor = snapshot.floor;
     await store.load();
     if (link.isCheck) snapshot = await readSnapshot(link, name);

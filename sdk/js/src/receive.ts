@@ -112,7 +112,7 @@ class Inbox {
     const endMs = startMs + timeoutMs;
     const withinLimit = (requests: Promise<unknown>) =>
       this.client.waitFor(requests, timeLeftMs(endMs) + GRACE_MS);
-    for (let backoff = new Backoff(); !waiter.isSet; ) {
+    for (let backoff = new Backoff(); !waiter.isSet;) {
       try {
         if (this.#message) await withinLimit(this.ack(this.#message));
         if (receiveLoops.isEnding) await waiter.wait();

@@ -202,7 +202,7 @@ export class Attempts {
     this.#setDeadline(this.timeoutMs);
     let pause: ReturnType<typeof setTimeout> | undefined;
     try {
-      for (const backoff = new Backoff(); ; ) {
+      for (const backoff = new Backoff(); ;) {
         this.#lastFailure = undefined;
         try {
           return decode(await attempt());

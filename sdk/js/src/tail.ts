@@ -35,7 +35,7 @@ export async function* watch(
   checkSealOptions(options);
   const tail = new Tail(client, mailAddress, options);
   const rank = ({ priority }: Message) => PRIORITIES.indexOf(priority);
-  for (let backoff = new Backoff(); ; ) {
+  for (let backoff = new Backoff(); ;) {
     try {
       const messages = await tail.read();
       if (options.urgentFirst) messages.sort((one, other) => rank(one) - rank(other));

@@ -168,7 +168,7 @@ export class TaskGroup {
     signal?: AbortSignal,
   ): AsyncGenerator<{ tasks: GroupTask[]; count: number; isLast: boolean }> {
     const startMs = performance.now();
-    for (let after = 0, isLast = false, isQuestionLogged = false; !isLast; ) {
+    for (let after = 0, isLast = false, isQuestionLogged = false; !isLast;) {
       const reply = await followRequest(this.#client, `task group ${this.id}`, endMs, () => {
         const { waitMs, timeoutMs } = waitUntil(this.#client, endMs);
         const fields = { after, limit: BATCH_REQUESTS_MAX, max_wait_ms: waitMs };

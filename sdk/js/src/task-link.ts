@@ -301,7 +301,7 @@ export class TaskLink {
    * during an outage. The function would take that error for the outcome of its call.
    */
   async outlastOutage<T>(request: () => Promise<T>): Promise<T> {
-    for (const backoff = new Backoff(); ; ) {
+    for (const backoff = new Backoff(); ;) {
       try {
         return await request();
       } catch (failure) {
@@ -321,7 +321,7 @@ export class TaskLink {
    */
   async repeat<T>(request: (lease: Lease) => Promise<T>, waitsForSpace = false): Promise<T> {
     const endMs = performance.now() + SPACE_WAIT_MS;
-    for (const backoff = new Backoff(); ; ) {
+    for (const backoff = new Backoff(); ;) {
       const lease = this.lease();
       if (!lease || this.stoppedBy)
         throw (

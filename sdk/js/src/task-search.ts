@@ -183,7 +183,7 @@ async function lastReply(
   if (unknown) throw invalidRequest(`\`${unknown}\` is neither a filter nor an option`);
   const { timeoutMs, signal } = options;
   const filter = filterFields(options);
-  for (let after: string | undefined; ; ) {
+  for (let after: string | undefined; ;) {
     const reply = await withSession(client, options, (session) =>
       client.command(
         scan.name,

@@ -552,7 +552,7 @@ export class Task {
       const fields = { after: GENERATION_MAX, limit: 0, max_wait_ms: waitMs };
       return this.#get(fields, { timeoutMs, signal });
     };
-    for (let isQuestionLogged = false; ; ) {
+    for (let isQuestionLogged = false; ;) {
       const reply = await this.#follow(endMs, get).catch((failure) => {
         throw this.client.errorAtLimit(failure, startMs);
       });
@@ -585,7 +585,7 @@ export class Task {
   ): AsyncGenerator<TaskEvent, void, void> {
     const { follow = true, signal } = options;
     let { after = 0 } = options;
-    for (let address = this.#firstAddress; ; ) {
+    for (let address = this.#firstAddress; ;) {
       const fields = { after, limit: EVENTS_MAX, max_wait_ms: follow ? WAIT_MS : 0 };
       const endMs = follow ? Number.POSITIVE_INFINITY : 0;
       const reply = await this.#follow(endMs, () => this.#getAt(address, fields, { signal }));
@@ -618,7 +618,7 @@ export class Task {
   protected async *parts(options: StreamOptions): AsyncGenerator<Part, string | undefined, void> {
     const { questions, typed, signal } = options;
     let after = options.after || undefined;
-    for (let address = this.#address; ; ) {
+    for (let address = this.#address; ;) {
       const fields = {
         after,
         max_wait_ms: WAIT_MS,
@@ -1030,7 +1030,7 @@ export async function followRequest(
   endMs: number,
   get: () => Promise<Fields>,
 ): Promise<Fields> {
-  for (const backoff = new Backoff(); ; ) {
+  for (const backoff = new Backoff(); ;) {
     try {
       return await get();
     } catch (failure) {

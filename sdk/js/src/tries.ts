@@ -54,7 +54,7 @@ export class Tries {
     if (this.#isHolding) return;
     this.#isHolding = true;
     const { client, name, lastLease: lease } = this.link;
-    for (let stopping = true; lease && stopping && !client.isClosing; ) {
+    for (let stopping = true; lease && stopping && !client.isClosing;) {
       await this.#isIdle.wait(lease.lengthMs / 3, { keepsAlive: false });
       stopping = this.#running.size > 0;
       await client

@@ -195,7 +195,7 @@ function answersIn(message?: UIMessage): { question: string; answer: unknown }[]
 /** Ends without an error if the connection breaks. */
 async function* chunksIn(response: Response): Chunks {
   const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
-  for (let rest = ""; ; ) {
+  for (let rest = ""; ;) {
     const read = await reader?.read().catch(() => undefined);
     if (!read || read.done) return;
     const lines = (rest + read.value).split("\n");

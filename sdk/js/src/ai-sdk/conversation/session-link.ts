@@ -87,7 +87,7 @@ export class SessionLink {
   /** The last reply, with the entries of all pages and the values of their objects. */
   async #readPages(enter: boolean): Promise<Fields | undefined> {
     const entries = [];
-    for (let after = 0; ; ) {
+    for (let after = 0; ;) {
       const reply = await this.link.command("TASK.HISTORY", { after, enter });
       if (reply.unsupported) return undefined;
       for (const entry of reply.entries ?? []) {
