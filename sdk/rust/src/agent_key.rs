@@ -104,16 +104,11 @@ fn read_key(file: &Path) -> Result<String, Error> {
 
 /// The text of a file without its byte-order mark. Editors also write UTF-16.
 fn decode_text(data: Vec<u8>) -> Option<String> {
-    let decode = |unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = data[2..]
-            .chunks_exact(2)
-            .map(|pair| unit([pair[0], pair[1]]))
-            .collect();
-        String::from_utf16(&units).ok()
-    };
-    match data.as_slice() {
-        [0xff, 0xfe, ..] => decode(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => decode(u16::from_be_bytes),
+    // A shell can append a line break of one byte to a file in UTF-16.
+    let whole_units = &data[..data.len() - data.len() % 2];
+    match whole_units {
+        [0xff, 0xfe, text @ ..] => String::from_utf16le(text).ok(),
+        [0xfe, 0xff, text @ ..] => String::from_utf16be(text).ok(),
         _ => String::from_utf8(data)
             .ok()
             .map(|text| text.trim_start_matches('\u{feff}').into()),

@@ -4,7 +4,6 @@
 //! and ends when it only waits. docs/design/replay.md#runs has the reasons.
 
 use std::collections::{HashMap, HashSet};
-use std::convert::Infallible;
 use std::future::pending;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -246,10 +245,7 @@ impl Run {
 
     /// Wait for the end of the run.
     pub async fn halt(&self) -> Error {
-        let Err(reason) = self
-            .waits
-            .wait::<Infallible>(Wait::default(), pending())
-            .await;
+        let Err(reason) = self.waits.wait::<!>(Wait::default(), pending()).await;
         reason
     }
 

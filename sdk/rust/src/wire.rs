@@ -91,10 +91,7 @@ pub(crate) fn milliseconds(duration: Duration) -> u64 {
 
 /// The beginning of a text for people, up to the size that the broker stores. It ends with a complete character.
 pub(crate) fn short_reason(text: &str) -> &str {
-    let end = (0..=text.len().min(REASON_BYTES_MAX))
-        .rev()
-        .find(|end| text.is_char_boundary(*end));
-    &text[..end.unwrap_or_default()]
+    &text[..text.floor_char_boundary(REASON_BYTES_MAX)]
 }
 
 pub(crate) fn random_hex() -> String {
