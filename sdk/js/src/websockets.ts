@@ -1,8 +1,9 @@
 /**
  * The WebSocket transport of a link.
  *
- * It uses the WebSocket of the runtime. Node.js 20 has none, and none accepts certificates as an
- * option. In these two cases, it uses the package `ws`.
+ * It uses the WebSocket of the runtime, or the package `ws` for TLS options, which no runtime accepts.
+ * Node.js always prefers `ws`: its own WebSocket hides the cause of a failure, and cannot be aborted,
+ * so a silent peer would keep the socket and the process alive.
  */
 
 import type { TlsSettings } from "./credentials.js";
@@ -26,15 +27,14 @@ interface RawSocket {
 
 /** The function that opens a socket. `tls` is undefined if the program has no TLS options. */
 export async function loadWebSocket(tls?: TlsSettings): Promise<WebSocketOpener> {
-  if (typeof WebSocket === "function" && !tls)
-    return (url, listener) => asSocket(new WebSocket(url), listener);
-  const ws = await import(/* webpackIgnore: true */ "ws" as string).catch(() => ({}));
+  const ws =
+    tls || globalThis.navigator?.userAgent?.startsWith("Node.js")
+      ? await import(/* webpackIgnore: true */ "ws" as string).catch(() => ({}))
+      : {};
   if (!ws.WebSocket) {
-    throw invalidRequest(
-      tls
-        ? "the WebSocket of this runtime has no TLS options: use only wss://"
-        : "this runtime has no WebSocket, and the package `ws` cannot be loaded: in a bundle, mark it as external",
-    );
+    if (tls)
+      throw invalidRequest("the WebSocket of this runtime has no TLS options: use only wss://");
+    return (url, listener) => asSocket(new WebSocket(url), listener);
   }
   return (url, listener) => {
     const socket: NodeWebSocket = new ws.WebSocket(url, { ...tls, perMessageDeflate: false });
