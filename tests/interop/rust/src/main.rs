@@ -5,9 +5,9 @@
 //! tests/interop/README.md describes the checks.
 
 use async_nats::{Client, HeaderMap, Message, RequestErrorKind, Subscriber};
-use base64::prelude::{Engine, BASE64_STANDARD};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use futures::StreamExt;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
