@@ -66,7 +66,7 @@ class Calendar(CronSim):
         """
         tried: set[tuple[int, int]] = set()
         for month in self._months(start.replace(day=1)):
-            kind = calendar.monthrange(month.year, month.month)
+            kind = _kind_of(month)
             if kind in tried:
                 continue
             first_weekday, length = kind
@@ -98,6 +98,12 @@ def is_extended(expression: str) -> bool:
     """Return whether the expression has a form that cronsim alone cannot read."""
     fields = expression.split()
     return len(fields) == 7 or any(map(_match_day, fields[3].split(",")))
+
+
+def _kind_of(month: date) -> tuple[int, int]:
+    """Return the first weekday and the length, with fewer calls than `calendar.monthrange`."""
+    has_leap_day = month.month == calendar.FEBRUARY and calendar.isleap(month.year)
+    return month.weekday(), calendar.mdays[month.month] + has_leap_day
 
 
 def _day_in_month(item: re.Match[str], first_weekday: int, last: int) -> int:
