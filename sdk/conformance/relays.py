@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
-from sdk.conformance.sdks import PROGRAMS
+from sdk.conformance.sdks import PROGRAMS, RUST_DRIVER
 from tests.interop.programs import JVM, directory, prepare
 
 DEADLINE_S: Final = 60  # only a relay that hangs reaches it
@@ -21,7 +21,7 @@ COMMANDS: Final[dict[str, tuple[str, ...]]] = {
     "js": ("node", "{source}/conformance/relay.js"),
     "go": ("{build}/relay",),
     "java": ("java", *JVM, "-cp", "{build}/lib/*:{build}/classes", "relay.Relay"),
-    "rust": ("sh", "-c", 'exec {build}/target/debug/deps/mq9-???????????????? relay "$0"'),
+    "rust": ("sh", "-c", f'exec {RUST_DRIVER} relay "$0"'),
     "csharp": ("dotnet", "{source}/target/bin/Driver/release/Driver.dll", "relay"),
 }
 

@@ -35,6 +35,8 @@ CARGO: Final = ("--quiet", "--locked", "--offline", "--target-dir", "{build}/tar
 # the same for all commands, so that they share their builds
 FEATURES: Final = "--features=sealed,opentelemetry"
 CARGO_FETCH: Final = ("cargo", "fetch", "--quiet", "--locked")
+# A pattern for the shell, because Cargo puts a hash into the path of a test program.
+RUST_DRIVER: Final = "{build}/target/debug/build/mq9/*/out/mq9-????????????????"
 # Formatter, linter, documentation, and the files for a release.
 RUST_PACKAGE: Final = Program(
     "the package for Rust",
@@ -131,8 +133,7 @@ PROGRAMS: Final = {
         (CARGO_FETCH,),
         # also compiles what the tests of the documentation need
         (("cargo", "test", *CARGO, FEATURES, "--no-run"),),
-        # cargo appends a hash to the name
-        ("sh", "-c", "exec {build}/target/debug/deps/mq9-????????????????"),
+        ("sh", "-c", f"exec {RUST_DRIVER}"),
         root=SDK,
     ),
     "csharp": Program(

@@ -246,13 +246,9 @@ def _shared_crates(target: Path) -> Iterator[None]:
             unfinished.rename(shared)
 
 
-def _own_artifacts(folder: str, names: list[str]) -> list[str]:
-    """Our crates, and their test programs, which are the files without a suffix in `deps`."""
-    return [
-        name
-        for name in names
-        if "mq9" in name or name == "incremental" or (folder.endswith("deps") and "." not in name)
-    ]
+def _own_artifacts(_folder: str, names: list[str]) -> list[str]:
+    """Our crates. The folder of a crate in `build` also contains its test programs."""
+    return [name for name in names if "mq9" in name or name == "incremental"]
 
 
 def _build(program: Program, build: Path, directories: dict[str, str]) -> None:

@@ -58,7 +58,7 @@ def test_unreachable_registry_skips_the_test(tmp_path: Path, output: str) -> Non
 @pytest.mark.skipif(shutil.which("cargo") is None, reason="cargo is not installed")
 def test_cargo_gets_earlier_dependencies_but_not_our_crate(tmp_path: Path) -> None:
     (tmp_path / "folder").mkdir()
-    script = "mkdir -p ../target/debug/deps; cd ../target/debug/deps; ls >{build}/found; touch libring.rlib libmq9.rlib steps-1"
+    script = "mkdir -p ../target/debug/build; cd ../target/debug/build; ls >{build}/found; mkdir -p ring mq9"
     program = Program(
         "a client",
         "folder",
@@ -67,7 +67,7 @@ def test_cargo_gets_earlier_dependencies_but_not_our_crate(tmp_path: Path) -> No
         command=("{build}/found",),
         root=tmp_path,
     )
-    for version, expected in enumerate(("", "libring.rlib\n")):
+    for version, expected in enumerate(("", "ring\n")):
         (tmp_path / "folder" / "lib.rs").write_text(str(version))
         assert Path(prepare(program)[0]).read_text() == expected
 

@@ -14,6 +14,7 @@ from dataclasses import replace
 from fnmatch import fnmatch
 from functools import cache, wraps
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
 from typing import Final
@@ -52,8 +53,22 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.stash[_LEFT_OUT] = Counter()
+    _use_layout_of_cargo()
     if config.getoption("new") == "client":
         _use_new_sdks()
+
+
+def _use_layout_of_cargo() -> None:
+    """Releases up to 0.10 look for the Rust driver in `deps`, which Cargo 1.100 does not create."""
+
+    def corrected(command: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(word.replace("/debug/deps/", "/debug/build/mq9/*/out/") for word in command)
+
+    programs = import_module("sdk.conformance.sdks").PROGRAMS
+    programs["rust"] = replace(programs["rust"], command=corrected(programs["rust"].command))
+    if find_spec("sdk.conformance.relays"):  # since 0.8
+        commands = import_module("sdk.conformance.relays").COMMANDS
+        commands["rust"] = corrected(commands["rust"])
 
 
 def _use_new_sdks() -> None:
