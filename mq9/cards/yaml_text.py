@@ -44,6 +44,14 @@ class _Loader(yaml.SafeLoader):
     def construct_scalar(self, node: ScalarNode | MappingNode) -> str:
         return str(super().construct_scalar(node)).translate(_RESTORED)
 
+    def scan_flow_scalar(self, style: str) -> Any:
+        try:
+            return super().scan_flow_scalar(style)  # type: ignore[no-untyped-call]
+        except ValueError:  # PyYAML passes any number to `chr`
+            raise ValueError(
+                f"line {self.line + 1}: the number after \\U is no character"
+            ) from None
+
 
 _BOOL: Final = re.compile(r"(?:true|True|TRUE|false|False|FALSE)\Z")
 _NULL: Final = re.compile(r"(?:~|null|Null|NULL|)\Z")
@@ -73,8 +81,6 @@ def parse(text: str) -> list[Document]:
         raise ValueError(" ".join(str(failure).split())) from None
     except IndexError, KeyError:
         raise ValueError("the tag of a value does not fit the value") from None
-    except OverflowError:
-        raise ValueError("the number after \\U is no character") from None
     except RecursionError:
         raise ValueError("it has too many levels") from None
     return documents
