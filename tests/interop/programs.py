@@ -70,7 +70,7 @@ MAVEN = ("env", f"MAVEN_OPTS={' '.join(JVM)}", "mvn", "--quiet", "--batch-mode")
 # For large tools that run for a moment: no optimization and no debugging data. All builds share the standard library.
 GO_BUILD = ("go", "build", "-gcflags=all=-N -l -dwarf=false", "-gcflags=std=")
 # The full name: without a network, Maven reports only that the short name is unknown.
-COPY_JARS = "org.apache.maven.plugins:maven-dependency-plugin:2.8:copy-dependencies"
+COPY_JARS = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies"
 PROGRAMS = (
     Program("nats-py", "python", command=(sys.executable, "{source}/suite.py")),
     Program(

@@ -80,6 +80,9 @@ class MixedTree:
             "COMPAT_CHECKOUT": str(ROOT),
             "COMPAT_NEW_SIDE": self.new_side,
         }
+        if self.new_side == "broker":
+            # Old clients prefer the WebSocket of Node.js to `ws`, and it hides why it fails.
+            variables["NODE_OPTIONS"] = "--no-experimental-websocket"
         return subprocess.run(
             command, cwd=self.directory, env=os.environ | variables, check=False, **options
         )

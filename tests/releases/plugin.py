@@ -77,6 +77,12 @@ def _use_new_sdks() -> None:
     new_root = Path(os.environ["COMPAT_CHECKOUT"], "sdk")
     for language, program in sdks.PROGRAMS.items():
         sdks.PROGRAMS[language] = replace(program, root=new_root)
+    # The new sources need a newer Java than the old command names.
+    java = sdks.PROGRAMS["java"]
+    build = tuple(
+        tuple(word for word in step if not word.startswith("--release=")) for step in java.build
+    )
+    sdks.PROGRAMS["java"] = replace(java, build=build)
     # The old Spring service is compiled against this JAR, whose name has the version of `mq9`.
     sdks.JAVA_PACKAGE = replace(sdks.JAVA_PACKAGE, root=new_root)
 

@@ -36,7 +36,7 @@ _KEYCLOAK: Final = Program(
     (
         (
             *MAVEN,
-            "org.apache.maven.plugins:maven-dependency-plugin:2.8:copy",
+            "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy",
             f"-Dartifact=org.keycloak:keycloak-quarkus-dist:{_KEYCLOAK_VERSION}:tar.gz",
             "-DoutputDirectory={build}",
         ),

@@ -1,4 +1,4 @@
-"""Compares Kafka with mq9. It needs Java 17 and Maven, which downloads Kafka.
+"""Compares Kafka with mq9. It needs Java 25 and Maven, which downloads Kafka.
 
 python -m tests.protocols.kafka.differential --runs 1000 [--seed 1]
 python -m tests.protocols.kafka.differential --runs 50 --record       writes the recordings, which the test uses
