@@ -17,6 +17,7 @@ import pytest
 
 from mq9.cli.clusters.local_cluster import ProcessPlan, SupervisedProcess
 from tests.meta.cluster import DEADLINE_S, until
+from tests.support.process import open_pidfd
 
 pytestmark = [pytest.mark.slow, pytest.mark.anyio]
 
@@ -160,7 +161,7 @@ def test_process_ends_with_its_supervisor_and_no_earlier(tmp_path: Path) -> None
         try:
             assert supervisor.stdout is not None
             # it becomes readable when the process has ended
-            ending = os.pidfd_open(int(supervisor.stdout.readline()))
+            ending = open_pidfd(int(supervisor.stdout.readline()))
             supervisor.send_signal(signal.SIGSTOP)
             os.waitpid(supervisor.pid, os.WUNTRACED)
             assert not select.select([ending], [], [], 0)[0]

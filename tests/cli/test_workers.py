@@ -23,7 +23,7 @@ from mq9.cli.common import exits
 from tests.cli.conftest import COMMAND, Cli, environment
 from tests.support.certificates import Authority, SecretVolume
 from tests.support.ports import free_ports, prepare_cluster
-from tests.support.process import Process
+from tests.support.process import Process, open_pidfd
 
 BOXES = [f"box{number}" for number in range(8)]  # on both workers
 
@@ -44,7 +44,7 @@ def check(server: Process) -> str:
     for box in BOXES:
         cli.ok("mailbox", "create", box)
         cli.ok("send", box, "before")
-    with os.fdopen(os.pidfd_open(processes[-1])) as worker:
+    with os.fdopen(open_pidfd(processes[-1])) as worker:
         os.kill(processes[-1], signal.SIGKILL)
         # until its end, its socket accepts connections, and then resets them
         with selectors.DefaultSelector() as ended:

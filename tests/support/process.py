@@ -6,6 +6,7 @@ This module never sleeps: every wait is a read or a `wait` with a deadline.
 from __future__ import annotations
 
 import atexit
+import ctypes
 import os
 import selectors
 import signal
@@ -21,6 +22,7 @@ from tests.support.forked import Forked, Templates
 
 START_TIMEOUT_S = 30.0  # on a busy machine, a Python process needs seconds to start
 STOP_TIMEOUT_S = 30.0
+SYS_PIDFD_OPEN = 434
 
 
 class StartError(Exception):
@@ -34,6 +36,17 @@ class StartError(Exception):
 
 
 _processes: WeakSet[Process] = WeakSet()  # all that were started
+
+
+def open_pidfd(pid: int) -> int:
+    """Return a descriptor that becomes readable when the process has ended. Needs Linux.
+
+    A Python that was built with old headers, such as that of conda-forge, has no `os.pidfd_open`.
+    """
+    descriptor: int = ctypes.CDLL(None, use_errno=True).syscall(SYS_PIDFD_OPEN, pid, 0)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
 
 
 def running_processes() -> set[Process]:
