@@ -21,6 +21,7 @@ _match_years: Final = re.compile(
     r"(?:\*|([0-9]{4})(?:-([0-9]{4}))?)(?:/(0*[1-9][0-9]*))?"
 ).fullmatch
 _SEARCH_YEARS: Final = 40  # the longest time until February 29 is on the same weekday again
+_MONTH_LENGTHS: Final = (31, 28, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31)
 _SATURDAY: Final = 5
 _SUNDAY: Final = 6
 
@@ -103,7 +104,7 @@ def is_extended(expression: str) -> bool:
 def _kind_of(month: date) -> tuple[int, int]:
     """Return the first weekday and the length, with fewer calls than `calendar.monthrange`."""
     has_leap_day = month.month == calendar.FEBRUARY and calendar.isleap(month.year)
-    return month.weekday(), calendar.mdays[month.month] + has_leap_day
+    return month.weekday(), _MONTH_LENGTHS[month.month - 1] + has_leap_day
 
 
 def _day_in_month(item: re.Match[str], first_weekday: int, last: int) -> int:

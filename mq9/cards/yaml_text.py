@@ -46,7 +46,7 @@ class _Loader(yaml.SafeLoader):
 
     def scan_flow_scalar(self, style: str) -> Any:
         try:
-            return super().scan_flow_scalar(style)  # type: ignore[no-untyped-call]
+            return super().scan_flow_scalar(style)
         except ValueError:  # PyYAML passes any number to `chr`
             raise ValueError(
                 f"line {self.line + 1}: the number after \\U is no character"
