@@ -195,7 +195,7 @@ class Load:
         compiler = shutil.which("cc") or shutil.which("gcc") or shutil.which("clang")
         if compiler is None:
             raise SystemExit(
-                "bench.broker needs a C compiler for its load generator (Debian: apt-get install gcc libc6-dev)"
+                "bench.broker needs a compiler of C23 for its load generator, such as GCC 16"
             )
         self.program = directory / "load"
         command = [compiler, "-std=gnu23", "-O2", "-o", str(self.program), str(HERE / "load.c")]

@@ -1,6 +1,6 @@
 """Tells the operator if onnxruntime, which runs the local models, is missing.
 
-It has no wheels for the newest Python.
+It has no wheels for the newest Python, nor for Intel Macs.
 """
 
 from __future__ import annotations
@@ -9,7 +9,9 @@ from collections.abc import Callable
 from importlib.util import find_spec
 from typing import Final
 
-MISSING: Final = "onnxruntime is not installed (mq9[server] includes it with Python 3.14)"
+MISSING: Final = (
+    "onnxruntime is not installed (mq9[server] includes it with Python 3.14, except on Intel Macs)"
+)
 EMBEDDINGS: Final = ("minilm", "blend")  # the values of the setting that need it
 
 

@@ -158,7 +158,7 @@ def _twice(place: str, key: str) -> Part:
 def _json_problem(text: str, failure: json.JSONDecodeError) -> str:
     """What is wrong, with its line.
 
-    Before 3.13, Python reports a wrong comma at the next word, which may be lines later.
+    Python reports a missing comma at the next word, which may be lines later.
     """
     before, rest = text[: failure.pos].rstrip(), text[failure.pos :]
     if rest.startswith(",") and rest[1:].lstrip().startswith(("]", "}")):

@@ -19,7 +19,7 @@ from tests.support.server import ServerProcess
 DEPENDENCIES = {"anyio", "click", "msgspec", "pyyaml", "urllib3", "websockets"}
 WINDOWS_DEPENDENCIES = {"tzdata"}
 
-# The packages that these dependencies need are idna (anyio) and typing_extensions (anyio, up to Python 3.12).
+# The packages that these dependencies need are idna (anyio) and typing_extensions (anyio, up to Python 3.14).
 BLOCK = """
 import sys
 ALLOWED = {"mq9", "broker_node", "meta_service", "anyio", "click", "idna", "msgspec", "typing_extensions", "websockets", "yaml"}

@@ -80,7 +80,7 @@ class Clients:
 
     async def close(self) -> None:
         tasks, self._tasks = self._tasks, set()
-        # `wait_for` of Python 3.11 can lose a cancellation
+        # A client library can swallow a cancellation.
         while tasks := {task for task in tasks if task.cancel()}:
             await asyncio.wait(tasks, timeout=CLOSE_S / 2)
         connections, self._connections = self._connections, []

@@ -1,6 +1,6 @@
 """Reads in the stacks of tasks and threads what they wait for.
 
-asyncio has no public interface for this before Python 3.14.
+The call graphs of asyncio lack the timeouts, queues and locks that a replay must know.
 """
 
 from __future__ import annotations
@@ -318,9 +318,8 @@ class Waiters:
 
     def _reader_of(self, future: asyncio.Future[Any]) -> asyncio.Future[Any] | None:
         for callback, _ in getattr(future, "_callbacks", None) or ():
-            # The queue of results is in a closure, and from Python 3.13 on in an iterator.
             iterator = getattr(callback, "__self__", None)
-            queue = _variables_of(callback).get("done") or getattr(iterator, "_done", None)
+            queue = getattr(iterator, "_done", None)  # the results of `as_completed`
             if not isinstance(queue, asyncio.Queue):
                 continue
             for getter in getattr(queue, "_getters", ()):

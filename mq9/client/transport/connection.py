@@ -522,7 +522,7 @@ class Connection:
         Each condition rules out one job of `request`: to hand over to another loop, to wait for a
         link, to connect again, to raise Closed, to queue behind earlier requests, or to trace.
 
-        `attempts` knows the running loop. Asking asyncio again costs a system call in Python 3.11.
+        `attempts` knows the running loop. That saves asking asyncio for each request.
         """
         return (
             self.loop is attempts.loop
