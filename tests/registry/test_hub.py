@@ -29,13 +29,13 @@ NEED = {"semantic": "what can I cook tonight"}  # no common word with AGENT
 FIRST_BYTES = 1024 * 1024
 # Prints whether the download counts as failed: after progress, just before its limit, and at it.
 WATCH_DOWNLOAD = f"""
-import os
+import io, os
 from broker_node.registry import hub
 
 now_s = 0
 download = hub.Download(lambda: now_s)
 download.path()
-while hub._received_bytes() < {FIRST_BYTES}:
+while hub._received_bytes() < {FIRST_BYTES} - io.DEFAULT_BUFFER_SIZE:  # the rest is not flushed
     os.sched_yield()
 for now_s in (100, 99 + hub.STALLED_S, 100 + hub.STALLED_S):
     download.path()
