@@ -20,7 +20,8 @@ def page(broker: ServerProcess, path: str) -> tuple[int, dict[str, Any]]:
         with urllib.request.urlopen(broker.monitor_url + path, timeout=10) as reply:  # noqa: S310  # http on this machine
             return reply.status, json.load(reply)
     except urllib.error.HTTPError as failure:
-        return failure.code, json.load(failure)
+        with failure:
+            return failure.code, json.load(failure)
 
 
 def metrics(broker: ServerProcess) -> dict[str, float]:

@@ -139,6 +139,7 @@ class MonitorSession:
                 reply = direct.open(url + path, timeout=self.timeout)
             except urllib.error.HTTPError as failure:
                 if failure.code != 503:  # /healthz has this status if the broker has a problem.
+                    failure.close()
                     raise error("UNAVAILABLE", reason=f"{url}{path} replied {failure}") from None
                 reply = failure
             with reply:
