@@ -10,6 +10,7 @@ from pathlib import Path
 import nats
 import pytest
 from nats.aio.client import Client
+from nats.js.errors import FetchDisconnectedError
 
 from tests.cluster.processes import Cluster
 
@@ -40,6 +41,16 @@ async def command(client: Client, subject: str, body: bytes) -> None:
     )["error"]
 
 
+async def pull_once(subscription):
+    """`fetch` gives up at a reconnect. The reply to its request must still arrive."""
+    try:
+        return await subscription.fetch(1, timeout=2 * TIMEOUT_S)
+    except FetchDisconnectedError:
+        message = await subscription._sub.next_msg(2 * TIMEOUT_S)
+        assert message.data == b"x"
+        return [message]
+
+
 async def test_no_request_is_lost_and_the_last_ones_do_not_wait(cluster: Cluster) -> None:
     """First one broker stops, with a short grace period. Then the other two stop together, with the default periods."""
     await cluster.settled()
@@ -59,7 +70,7 @@ async def test_no_request_is_lost_and_the_last_ones_do_not_wait(cluster: Cluster
             subscription = await client.jetstream(timeout=TIMEOUT_S).pull_subscribe(
                 name, f"C{number}", stream=name
             )
-            pulls.append(asyncio.create_task(subscription.fetch(1, timeout=2 * TIMEOUT_S)))
+            pulls.append(asyncio.create_task(pull_once(subscription)))
     await moving.flush(TIMEOUT_S)
     stopped = asyncio.create_task(asyncio.to_thread(cluster.brokers["b0"].stop))
 
