@@ -115,7 +115,8 @@ class StepPlan(msgspec.Struct):
     """One call of `task.step`, as the program has written it."""
 
     name: str
-    function: partial[Any]  # The function with its arguments.
+    # The function with its arguments, as a `partial`. mypy reads a field of that type as a method.
+    function: Any
     input: bytes
     is_async: bool
     convert: ResultType | None  # With None, the result stays as JSON makes it.
