@@ -34,7 +34,7 @@ from pydantic_ai.messages import (
     ToolReturnPart,
 )
 from pydantic_ai.tools import DeferredToolRequests, DeferredToolResults, RunContext, ToolDenied
-from pydantic_ai.toolsets import AbstractToolset, FunctionToolset
+from pydantic_ai.toolsets import AbstractToolset, FunctionToolset, WrapperToolset
 from pydantic_core import to_jsonable_python
 
 from mq9 import TaskFailed
@@ -432,8 +432,9 @@ def _declares(ctx: RunContext[Any], tool: str) -> bool:
 
 def _holds_resources(ctx: RunContext[Any]) -> bool:
     """Return whether the run has a connection, a sandbox, a concurrency limit or a deadline."""
-    leaves = _toolsets_of(ctx)
-    has_connection = any(type(each).__aenter__ is not AbstractToolset.__aenter__ for each in leaves)
+    # A wrapper only enters the toolset inside it, which is in the list too.
+    opens_nothing = (AbstractToolset.__aenter__, WrapperToolset.__aenter__)
+    has_connection = any(type(each).__aenter__ not in opens_nothing for each in _toolsets_of(ctx))
     is_limited = (
         ctx.deadline is not None or getattr(ctx.agent, "_concurrency_limiter", None) is not None
     )
