@@ -26,6 +26,8 @@ import pytest
 FILE_VARIABLE: Final = "MACHINE_FILE"
 _SOURCE: Final = r"""
 #define _GNU_SOURCE
+#include <dlfcn.h>
+#include <semaphore.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/syscall.h>
@@ -73,6 +75,12 @@ time_t time(time_t *result) {
   if (result) *result = now.tv_sec;
   return now.tv_sec;
 }
+/* The kernel has the real time. A Python that was built without sem_clockwait waits for locks here. */
+int sem_timedwait(sem_t *restrict semaphore, const struct timespec *restrict deadline) {
+  typeof(sem_timedwait) *real = dlsym(RTLD_NEXT, "sem_timedwait");
+  long long nanoseconds = deadline->tv_sec * 1000000000LL + deadline->tv_nsec - clock_ms * 1000000LL;
+  return real(semaphore, &(struct timespec){nanoseconds / 1000000000, nanoseconds % 1000000000});
+}
 static void wait_for_disk(void) { update(); if (sync_ms) usleep(sync_ms * 1000); }
 int fsync(int file) { wait_for_disk(); return syscall(SYS_fsync, file); }
 int fdatasync(int file) { wait_for_disk(); return syscall(SYS_fdatasync, file); }
@@ -113,7 +121,7 @@ def _library() -> Path:
     library = Path(tempfile.gettempdir()) / f"{name}.so"
     if not library.exists():
         building = library.with_suffix(f".{os.getpid()}")
-        command = [compiler, "-O1", "-shared", "-fPIC", "-x", "c", "-o", str(building), "-"]
+        command = [compiler, "-O1", "-shared", "-fPIC", "-o", str(building), "-x", "c", "-", "-ldl"]
         subprocess.run(command, input=_SOURCE.encode(), check=True)
         building.replace(library)
     return library
