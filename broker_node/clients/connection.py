@@ -31,6 +31,7 @@ import os
 import select
 import socket
 import ssl
+import sys
 import termios
 from array import array
 from collections.abc import Callable, Mapping
@@ -51,6 +52,10 @@ log = logging.getLogger("mq9.clients")
 
 READ_BYTES: Final = 64 * 1024
 _CLIENT_GONE: Final[int | None] = getattr(select, "POLLRDHUP", None)  # only Linux has it
+# A Python that was built with old headers, such as that of conda-forge, lacks the name of Linux.
+TCP_NOTSENT_LOWAT: Final[int | None] = getattr(
+    socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None
+)
 # The high-water mark of a closing connection. Every `send` exceeds it, and `_on_high_water` then
 # drops the frame. This saves `send` a test of `is_closing`.
 _ALWAYS_EXCEEDED: Final = -1
@@ -366,9 +371,8 @@ class Connection(asyncio.Protocol):
         and macOS have the option; other systems keep their default.
         """
         plain = self._socket()
-        option = getattr(socket, "TCP_NOTSENT_LOWAT", None)
-        if plain is not None and option is not None:
-            plain.setsockopt(socket.IPPROTO_TCP, option, limits.PUSH_WINDOW_BYTES)
+        if plain is not None and TCP_NOTSENT_LOWAT is not None:
+            plain.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, limits.PUSH_WINDOW_BYTES)
 
     def probe_when_silent(self) -> None:
         """Turn on TCP keepalive, for a protocol in which the broker cannot ping the client."""

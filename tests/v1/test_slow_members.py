@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from broker_node.clients.connection import TCP_NOTSENT_LOWAT
 from mq9.common.config.limits import PUSH_WINDOW_BYTES
 from tests.support.raw import RawClient
 from tests.support.server import ServerProcess
@@ -118,9 +119,7 @@ def test_messages_of_a_stalled_member_survive_a_stop(server: ServerProcess) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(
-    not hasattr(socket, "TCP_NOTSENT_LOWAT"), reason="this kernel has no limit for unsent data"
-)
+@pytest.mark.skipif(TCP_NOTSENT_LOWAT is None, reason="this kernel has no limit for unsent data")
 def test_killed_member_loses_only_what_its_kernel_has(
     shared_server: ServerProcess, box: str
 ) -> None:
