@@ -201,12 +201,8 @@ def _shielded_by(future: asyncio.Future[Any]) -> list[asyncio.Future[Any]]:
     shields = (
         each for each in callbacks if getattr(each, "__qualname__", "").startswith("shield.")
     )
-    return [
-        cell.cell_contents
-        for each in shields
-        for cell in each.__closure__
-        if asyncio.isfuture(cell.cell_contents)
-    ]
+    # The closure also has the task that has called `shield`, for which nobody waits here.
+    return [inner for each in shields if (inner := _variables_of(each).get("inner")) is not None]
 
 
 def _frames_of(awaitable: Any) -> Iterator[FrameType]:
