@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from mq9.common.config.limits import SLICE_S
 from mq9.testing.clock import ManualClock
 from tests.broker.socketless import SocketlessConnection
@@ -32,17 +34,19 @@ def stalled_client_of_ten_messages():
     return rig
 
 
-def test_replay_waits_for_the_maximum_that_follows_its_sub():
+@pytest.mark.parametrize("before", [b"", b"SUB _INBOX.a 1\r\n"])
+def test_replay_waits_for_the_maximum_that_follows_its_sub(before):
     rig = stalled_client_of_ten_messages()
-    rig.feed(b"SUB %b* 7\r\nUNSUB 7 3\r\n" % PUSHED)
+    rig.feed(before + b"SUB %b* 7\r\nUNSUB 7 3\r\n" % PUSHED)
     rig.loop.run()
     assert rig.finish().count(b"MSG " + PUSHED) == 3
 
 
 def test_many_subs_still_end_a_slice():
     rig = stalled_client_of_ten_messages()
-    rig.connection.data_received(b"".join(b"SUB news %d\r\n" % sid for sid in range(100)))
-    assert 0 < len(rig.broker.core.sublist) <= 2
+    rig.feed(b"".join(b"SUB %b* %d\r\n" % (PUSHED, sid) for sid in range(20)))
+    [session] = rig.manager.sessions.values()
+    assert 0 < len(session.subscriptions) <= 2
     rig.loop.run()
-    assert len(rig.broker.core.sublist) == 100
+    assert len(session.subscriptions) == 20
     rig.finish()
