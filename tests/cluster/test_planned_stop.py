@@ -83,6 +83,7 @@ async def test_no_request_is_lost_and_the_last_ones_do_not_wait(cluster: Cluster
         await staying.jetstream(timeout=TIMEOUT_S).publish(name, b"x")
     assert [len(messages) for messages in await asyncio.gather(*pulls)] == [1] * len(pulls)
     assert (await stopped, moving.stats["reconnects"]) == (0, 1)
+    assert staying.stats["reconnects"] == 0
 
     assert await asyncio.to_thread(cluster.stop_brokers) == {"b1": 0, "b2": 0}
     await asyncio.gather(moving.close(), staying.close(), return_exceptions=True)
