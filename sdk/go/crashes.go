@@ -106,7 +106,10 @@ func (s *simulation) count(ctx context.Context, effects Effects) (*Outcome, map[
 		counts[what] += count()
 	}
 	for _, name := range outcome.Steps {
-		counts[fmt.Sprintf("the step %q", name)]++
+		// Items that complete together share a row, so the number of these rows depends on timing.
+		if !slices.Contains(s.doneRows, name) {
+			counts[fmt.Sprintf("the step %q", name)]++
+		}
 	}
 	for _, subtask := range outcome.Subtasks {
 		counts["subtasks for "+subtask.Address]++

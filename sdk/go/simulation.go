@@ -96,6 +96,10 @@ func (s *simulation) run(ctx context.Context) (*Outcome, error) {
 	for _, each := range slices.Concat(task.rows, cleanup.rows) {
 		if each.Kind == kindStep {
 			outcome.Steps = append(outcome.Steps, each.Name)
+			if name, isStart := strings.CutSuffix(each.Name, startSuffix); isStart &&
+				startsFanOut(each) {
+				s.doneRows = append(s.doneRows, name+":done")
+			}
 		} else if each.Kind == kindWarning {
 			outcome.Warnings = append(outcome.Warnings, each.Error)
 		}
@@ -111,6 +115,8 @@ func (s *simulation) run(ctx context.Context) (*Outcome, error) {
 }
 
 type simulation struct {
+	doneRows []string // the names under which fan-outs record their completions
+
 	function    WorkFunc
 	payload     any
 	script      Script
@@ -480,4 +486,10 @@ func simulatedValues(texts ...json.RawMessage) (values []any) {
 		values = append(values, value)
 	}
 	return values
+}
+
+// startsFanOut tells the first row of a fan-out from a step of the program with such a name.
+func startsFanOut(start row) bool {
+	var value struct{ Result fanOutStart }
+	return json.Unmarshal(start.Value, &value) == nil && len(value.Result.Keys) > 0
 }
