@@ -25,6 +25,9 @@ import (
 // noItem is the position in a stop that the consumer has caused.
 const noItem = -1
 
+// doneSuffix ends the name of the rows that record which items have completed.
+const doneSuffix = ":done"
+
 // fanOutStart is the result of the first row of a fan-out.
 type fanOutStart struct {
 	ID    string   `json:"id"`
@@ -209,7 +212,7 @@ func (f *fanOut) decideNext(ctx context.Context, number int) (positions []int, e
 	if !f.isRecorded {
 		return f.choose(f.run.task.ctx)
 	}
-	call := f.newDecision(ctx, f.name+":done", []byte(strconv.Itoa(number)))
+	call := f.newDecision(ctx, f.name+doneSuffix, []byte(strconv.Itoa(number)))
 	call.Keyed = true
 	call.prepare = func(value rowValue) error {
 		if !call.record.hasError() {

@@ -96,10 +96,7 @@ func (s *simulation) run(ctx context.Context) (*Outcome, error) {
 	for _, each := range slices.Concat(task.rows, cleanup.rows) {
 		if each.Kind == kindStep {
 			outcome.Steps = append(outcome.Steps, each.Name)
-			if name, isStart := strings.CutSuffix(each.Name, startSuffix); isStart &&
-				startsFanOut(each) {
-				s.doneRows = append(s.doneRows, name+":done")
-			}
+			s.noteFanOut(each)
 		} else if each.Kind == kindWarning {
 			outcome.Warnings = append(outcome.Warnings, each.Error)
 		}
@@ -488,8 +485,15 @@ func simulatedValues(texts ...json.RawMessage) (values []any) {
 	return values
 }
 
-// startsFanOut tells the first row of a fan-out from a step of the program with such a name.
-func startsFanOut(start row) bool {
+// noteFanOut adds a name to doneRows if the row is the first one of a fan-out.
+func (s *simulation) noteFanOut(step row) {
+	name, isStart := strings.CutSuffix(step.Name, startSuffix)
+	if !isStart {
+		return
+	}
+	// A timeout, or a step of the program, can have such a name too. Only a fan-out has keys.
 	var value struct{ Result fanOutStart }
-	return json.Unmarshal(start.Value, &value) == nil && len(value.Result.Keys) > 0
+	if json.Unmarshal(step.Value, &value) == nil && len(value.Result.Keys) > 0 {
+		s.doneRows = append(s.doneRows, name+doneSuffix)
+	}
 }
