@@ -130,7 +130,6 @@ async def state_of_reference(
     url: str, steps: list[Step], expected: dict[str, Any]
 ) -> dict[str, Any]:
     async with await nats.connect(url, allow_reconnect=False) as client:
-        await client.request("$JS.API.STREAM.DELETE.S", b"", 30)
         advisories, replies = (
             await client.subscribe("$JS.EVENT.ADVISORY.CONSUMER.>"),
             await client.subscribe("replies"),
