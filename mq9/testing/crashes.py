@@ -11,9 +11,10 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Unpack
 
 from mq9.client.data.wire import Payload
+from mq9.client.durable.forms.decisions import DONE, START
 from mq9.client.replay.journal import CALLS, WARNING
 from mq9.client.replay.notices import NOTICE_CODES
-from mq9.testing.outcome import Outcome
+from mq9.testing.outcome import Outcome, StepRecord
 from mq9.testing.outside_calls import OutsideCalls
 from mq9.testing.script import Paused, ScriptError, ScriptOptions
 from mq9.testing.simulation import Simulation, run_to_end
@@ -132,11 +133,8 @@ class _CrashingSimulation(Simulation):
                 failure.add_note(f"This has happened only with a crash after {self.point}.")
             raise
         counts = Counter({name: count() - before[name] for name, count in effects.items()})
-        counts.update(
-            f"the step {step.name!r}"
-            for step in (*outcome.steps, *outcome.cleanup)
-            if not step.error
-        )
+        steps = _countable_steps([*outcome.steps, *outcome.cleanup])
+        counts.update(f"the step {step.name!r}" for step in steps)
         counts.update(f"subtasks for {subtask.address}" for subtask in outcome.subtasks)
         counts.update(
             f"the question {asked.name!r}" if asked.name else "questions"
@@ -145,6 +143,21 @@ class _CrashingSimulation(Simulation):
         counts.update(f"messages to {message.address}" for message in outcome.sent)
         counts[f"the state {outcome.state}"] += 1
         return outcome, counts
+
+
+def _countable_steps(steps: list[StepRecord]) -> list[StepRecord]:
+    """Return the successful steps, without the rows `NAME:done` of fan-outs.
+
+    Items that complete together share such a row, so the number of these rows depends on timing.
+    """
+    done_rows = {step.name.removesuffix(START) + DONE for step in steps if _starts_fan_out(step)}
+    return [step for step in steps if not step.error and step.name not in done_rows]
+
+
+def _starts_fan_out(step: StepRecord) -> bool:
+    """The name of a timeout's row, or of a step of the program, can end in `:start` too."""
+    has_plan = isinstance(step.result, dict) and "limit" in step.result and "keys" in step.result
+    return step.name.endswith(START) and has_plan
 
 
 async def simulate_crashes(

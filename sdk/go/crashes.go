@@ -106,7 +106,7 @@ func (s *simulation) count(ctx context.Context, effects Effects) (*Outcome, map[
 		counts[what] += count()
 	}
 	for _, name := range outcome.Steps {
-		// Items that complete together share a row, so the number of these rows depends on timing.
+		// The number of rows NAME:done depends on timing: items that complete together share one.
 		if !slices.Contains(s.doneRows, name) {
 			counts[fmt.Sprintf("the step %q", name)]++
 		}

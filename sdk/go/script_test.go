@@ -140,3 +140,40 @@ func TestCrashReport(t *testing.T) {
 	)
 	expectEqual(t, strings.Contains(fmt.Sprint(report.Differences), "another result"), true)
 }
+
+// firstThen returns first in its first call, and later in all others.
+func firstThen(first, later int) func() int {
+	return func() (value int) {
+		value, first = first, later
+		return value
+	}
+}
+
+// Without a crash, items can share a row. All other simulations have the limit 1, so none do.
+func TestItemsThatCompleteApartAreNoRepeat(t *testing.T) {
+	limit := firstThen(8, 1)
+	double := func(_ context.Context, number int) (int, error) { return 2 * number, nil }
+	doubles := func(ctx context.Context, _ *RunningTask) (any, error) {
+		return Map(ctx, "items", make([]int, 8), double, MapOptions[int]{Limit: limit()})
+	}
+	report, err := SimulateCrashes(context.Background(), doubles, "", Script{}, nil)
+	if err != nil || report.Repeats != nil {
+		t.Fatal(report, err)
+	}
+}
+
+func TestStepWithTheNameOfAFanOutRowIsCounted(t *testing.T) {
+	payments := firstThen(1, 2)
+	paysAgain := func(ctx context.Context, _ *RunningTask) (any, error) {
+		_, _ = Step(ctx, "pay:start", constantStep(map[string][]string{"keys": {"a"}}))
+		for number := range payments() {
+			_, _ = StepWith(ctx, "pay:done", constantStep("paid"), StepOptions{Input: number})
+		}
+		return nil, nil
+	}
+	report, err := SimulateCrashes(context.Background(), paysAgain, "", Script{}, nil)
+	if err != nil || report.Repeats == nil {
+		t.Fatal(report, err)
+	}
+	expectEqual(t, report.Repeats[0].What, `the step "pay:done"`)
+}

@@ -491,9 +491,10 @@ func (s *simulation) noteFanOut(step row) {
 	if !isStart {
 		return
 	}
-	// A timeout, or a step of the program, can have such a name too. Only a fan-out has keys.
+	// The name of a timeout's row, or of a step of the program, can have this suffix too.
 	var value struct{ Result fanOutStart }
-	if json.Unmarshal(step.Value, &value) == nil && len(value.Result.Keys) > 0 {
+	err := json.Unmarshal(step.Value, &value)
+	if hasPlan := value.Result.Limit > 0 && len(value.Result.Keys) > 0; err == nil && hasPlan {
 		s.doneRows = append(s.doneRows, name+doneSuffix)
 	}
 }

@@ -182,3 +182,32 @@ def test_pause_after_a_crash_is_reported(world):
     report = simulate_crashes_sync(function)
     assert "the state paused" in [each.what for each in report.repeats]
     assert "the task is paused" in report.differences[0]
+
+
+@pytest.mark.anyio
+async def test_items_that_complete_apart_are_no_repeat():
+    """Without a crash, items share a row. All other simulations have the limit 1, so none do."""
+    limits = iter([3])
+
+    async def function(_, task):
+        async def double(number):
+            return 2 * number
+
+        return await task.map("items", double, [1, 2, 3], limit=next(limits, 1))
+
+    report = await simulate_crashes(function)
+    assert [step.name for step in report.outcome.steps].count("items:done") < 3
+    assert (report.outcome.result, report.repeats) == ([2, 4, 6], [])
+
+
+@pytest.mark.anyio
+async def test_step_with_the_name_of_a_fan_out_row_is_counted():
+    payments = iter([1])
+
+    async def function(_, task):
+        await task.step("pay:start", lambda: {"keys": ["a"]})
+        for number in range(next(payments, 2)):
+            await task.step("pay:done", str, number)
+
+    report = await simulate_crashes(function)
+    assert {each.what for each in report.repeats} == {"the step 'pay:done'"}

@@ -104,3 +104,20 @@ assert.deepEqual(report.repeats.at(-1), {
 assert.match(report.differences.join(), /another result/);
 const newKeyInEachRun = (_, task) => task.step("pay", () => "paid", { key: ++mails });
 assert.equal((await simulateCrashes(newKeyInEachRun, "")).repeats[0].what, "the state paused");
+
+// Without a crash, items share a row. All other simulations have the limit 1, so none do.
+const limits = [3];
+const doubles = (_, task) =>
+  task.map("items", [1, 2, 3], (n) => 2 * n, { limit: limits.pop() ?? 1 });
+const fanOut = await simulateCrashes(doubles, "");
+assert.ok(fanOut.outcome.steps.filter(({ name }) => name === "items:done").length < 3);
+assert.deepEqual([fanOut.outcome.result, fanOut.repeats], [[2, 4, 6], []]);
+
+// A step of the program with the name of such a row is counted.
+const payments = [1];
+async function paysAgain(_, task) {
+  await task.step("pay:start", () => ({ keys: ["a"] }));
+  const count = payments.pop() ?? 2;
+  for (let key = 0; key < count; key++) await task.step("pay:done", () => "paid", { key });
+}
+assert.equal((await simulateCrashes(paysAgain, "")).repeats[0]?.what, 'the step "pay:done"');

@@ -1,6 +1,7 @@
 /** Runs a function with a crash after each of its steps in turn, and reports what it repeats. */
 
 import { invalidRequest } from "./errors.js";
+import { DONE, START } from "./forms/decisions.js";
 import type { Payload } from "./message.js";
 import { describe } from "./reason.js";
 import type { Script } from "./script.js";
@@ -32,6 +33,7 @@ export interface CrashReport {
 }
 
 type Counts = Map<string, number>;
+type Step = Outcome["steps"][number];
 
 /** Simulate a task without a crash, and then with one after each step, and after the last line. */
 export async function simulateCrashes(
@@ -90,7 +92,7 @@ async function counted(
   const outcome = await simulation.run();
   const counts = new Map(meters.map(({ what, count, before }) => [what, count() - before]));
   const actions = [
-    ...outcome.steps.map(({ name }) => `the step "${name}"`),
+    ...countableSteps(outcome.steps).map(({ name }) => `the step "${name}"`),
     ...outcome.subtasks.map(({ address }) => `subtasks for ${address}`),
     ...outcome.questions.map(() => "questions"),
     ...outcome.sent.map(({ address }) => `messages to ${address}`),
@@ -98,4 +100,20 @@ async function counted(
   ];
   for (const what of actions) counts.set(what, (counts.get(what) ?? 0) + 1);
   return [outcome, counts];
+}
+
+/**
+ * The steps without the rows `NAME:done` of fan-outs. Items that complete together share such a
+ * row, so the number of these rows depends on timing.
+ */
+function countableSteps(steps: Step[]): Step[] {
+  const starts = steps.filter(startsFanOut);
+  const doneRows = new Set(starts.map(({ name }) => name.slice(0, -START.length) + DONE));
+  return steps.filter(({ name }) => !doneRows.has(name));
+}
+
+/** The name of a timeout's row, or of a step of the program, can end in `:start` too. */
+function startsFanOut({ name, result }: Step): boolean {
+  const hasPlan = ["limit", "keys"].every((field) => Object.hasOwn(result ?? {}, field));
+  return name.endsWith(START) && hasPlan;
 }

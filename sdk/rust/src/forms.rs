@@ -5,7 +5,7 @@
 
 pub(crate) mod approval;
 mod coordinator;
-mod decisions;
+pub(crate) mod decisions;
 pub(crate) mod fan_out;
 pub(crate) mod gates;
 pub(crate) mod recorded_values;

@@ -470,3 +470,34 @@ async fn recorded_values_of_one_sequence_are_no_twins() {
     let outcome = Simulation::new(function, "go").run().await;
     assert_eq!((outcome.result(), count(&outcome, "warning")), (Ok(()), 0));
 }
+
+/// Without a crash, items share a row. All other simulations have the limit 1, so none do.
+#[tokio::test]
+async fn items_that_complete_apart_are_no_repeat() {
+    static LIMIT: AtomicUsize = AtomicUsize::new(3);
+    async fn doubles(task: RunningTask) -> Result<Vec<u8>, Error> {
+        let double = |_: RunningTask, number: u8| async move { Ok::<_, Error>(2 * number) };
+        let limit = LIMIT.swap(1, Ordering::Relaxed);
+        task.map("items", [1, 2, 3], double).limit(limit).await
+    }
+    let report = Simulation::new(doubles, "go").crash_report().await;
+    let steps = report.outcome.steps.iter();
+    assert!(steps.filter(|step| step.name == "items:done").count() < 3);
+    assert_eq!(report.repeats, []);
+}
+
+#[tokio::test]
+async fn step_with_the_name_of_a_fan_out_row_is_counted() {
+    static PAYMENTS: AtomicUsize = AtomicUsize::new(1);
+    async fn pays_again(task: RunningTask) -> Result<(), Error> {
+        let secrets = || async { Ok::<_, Error>(serde_json::json!({"keys": ["a"]})) };
+        task.step("pay:start", secrets).await?;
+        for _ in 0..PAYMENTS.swap(2, Ordering::Relaxed) {
+            task.step("pay:done", || async { Ok::<_, Error>(1) })
+                .await?;
+        }
+        Ok(())
+    }
+    let report = Simulation::new(pays_again, "go").crash_report().await;
+    assert_eq!(report.repeats[0].what, "the step 'pay:done'");
+}

@@ -14,6 +14,7 @@ from mq9.errors import error
 from mq9.protocol.duration import milliseconds
 
 START: Final = ":start"  # the suffix of the first row of a fan-out or a timeout
+DONE: Final = ":done"  # the suffix of the rows that record which items have completed
 _ID_DIGITS: Final = 12
 
 

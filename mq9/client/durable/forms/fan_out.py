@@ -23,7 +23,7 @@ from itertools import count
 from types import TracebackType
 from typing import Any, Generic, TypeVar
 
-from mq9.client.durable.forms.decisions import START, FanOutFailed, decide
+from mq9.client.durable.forms.decisions import DONE, START, FanOutFailed, decide
 from mq9.client.durable.forms.fan_out_plan import FanOutPlan
 from mq9.client.durable.forms.gates import Gate
 from mq9.client.replay.matching import Mismatch
@@ -157,7 +157,7 @@ class FanOut(Generic[Item, Result]):
                     item_context.copy().run(self._start_item, self._unstarted.popleft())
                 try:
                     positions = await decide(
-                        self._run, f"{self._plan.name}:done", self._choose, key=str(next(numbers))
+                        self._run, self._plan.name + DONE, self._choose, key=str(next(numbers))
                     )
                 except FanOutFailed as recorded:
                     if await self._stop_if_confirmed(recorded.item):

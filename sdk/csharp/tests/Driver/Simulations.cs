@@ -19,6 +19,8 @@ internal static class Simulations
         await CancellationAsync();
         await LateAnswersAndSignalsAsync();
         await ReportOfRepeatsAsync();
+        await ItemsThatCompleteApartAreNoRepeatAsync();
+        await StepWithTheNameOfAFanOutRowIsCountedAsync();
         await CauseOfTheLastTryAsync();
         await FallbackWithoutAnAgentAsync();
         await FailsAsync<ScriptException>(
@@ -93,6 +95,39 @@ internal static class Simulations
         {
             mails++;
             await task.StepAsync("charge", _ => Task.FromResult(++charges), null, stop);
+        }
+    }
+
+    /// <summary>Without a crash, items can share a row. All other simulations have the limit 1.</summary>
+    private static async Task ItemsThatCompleteApartAreNoRepeatAsync()
+    {
+        var limit = 8;
+        Equal((await new Simulation().CrashReportAsync(DoubleAsync, "go")).Repeats.Count, 0);
+
+        Task<int[]> DoubleAsync(RunningTask task, CancellationToken stop) =>
+            task.MapAsync(
+                "items",
+                Enumerable.Range(1, 8),
+                (number, _) => Task.FromResult(2 * number),
+                new() { Limit = Interlocked.Exchange(ref limit, 1) },
+                stop
+            );
+    }
+
+    private static async Task StepWithTheNameOfAFanOutRowIsCountedAsync()
+    {
+        var payments = 1;
+        var report = await new Simulation().CrashReportAsync(PayAgainAsync, "go");
+        Equal(report.Repeats[0].What, "the step 'pay:done'");
+
+        async Task PayAgainAsync(RunningTask task, CancellationToken stop)
+        {
+            var secrets = new Dictionary<string, string[]> { ["keys"] = Cities };
+            await task.StepAsync("pay:start", _ => Task.FromResult(secrets), null, stop);
+            for (var left = Interlocked.Exchange(ref payments, 2); left > 0; left--)
+            {
+                await task.StepAsync("pay:done", _ => Task.FromResult("paid"), null, stop);
+            }
         }
     }
 

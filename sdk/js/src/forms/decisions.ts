@@ -14,6 +14,7 @@ import { lastRowOf } from "../replay/machine.js";
 import type { Run } from "../run.js";
 
 export const START = ":start"; // the suffix of the first row of a fan-out or a timeout
+export const DONE = ":done"; // the suffix of the rows that record which items have completed
 const ID_DIGITS = 12;
 
 type Choose<T> = (id: string) => T | Promise<T>;

@@ -16,7 +16,7 @@ import type { Scope } from "../context.js";
 import { Mismatch } from "../replay/calls.js";
 import type { Run } from "../run.js";
 import { Changes } from "./changes.js";
-import { decide, FanOutFailed, START } from "./decisions.js";
+import { DONE, decide, FanOutFailed, START } from "./decisions.js";
 import { type FanOutPlan, indexesFor } from "./fan-out-plan.js";
 import { Gate } from "./gates.js";
 import { inScope } from "./scopes.js";
@@ -143,7 +143,7 @@ export class FanOut<Item, Result> {
     for (let number = 1; hasUnstarted() || this.#open.size; number++) {
       while (hasUnstarted() && this.#open.size < this.#limit) this.#startItem(this.#startedCount++);
       try {
-        const name = `${this.plan.name}:done`;
+        const name = this.plan.name + DONE;
         const key = String(number);
         const positions = await decide(this.run, name, () => this.#choose(), { key });
         if (!positions.length && (await this.#isConfirmed(null))) return;

@@ -16,7 +16,9 @@ use crate::scope::Scope;
 use crate::wire::unix_ms;
 
 /// The suffix of the first row of a fan-out or a timeout.
-pub(super) const START: &str = ":start";
+pub(crate) const START: &str = ":start";
+/// The suffix of the rows that record which items have completed.
+pub(crate) const DONE: &str = ":done";
 const ID_DIGITS: usize = 12;
 
 /// INVALID_REQUEST unless the name leaves space for the suffixes of its rows.

@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::coordinator::{Coordinator, Results};
-use super::decisions::{START, check_form_name};
+use super::decisions::{DONE, START, check_form_name};
 use super::gates::OpenForm;
 use crate::errors::Error;
 use crate::keys::hex_digest;
@@ -310,7 +310,7 @@ impl<'a, I, R: 'a> Plan<'a, I, R> {
         let coordinator = Coordinator {
             scope: scope.branch(&text(&start["id"])),
             id: text(&start["id"]),
-            done_name: format!("{name}:done"),
+            done_name: format!("{name}{DONE}"),
             limit: integer(&start["limit"]) as usize,
             unstarted: indexes
                 .iter()

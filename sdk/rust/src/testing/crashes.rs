@@ -1,10 +1,12 @@
 //! Runs a function with a crash after each of its steps in turn, and reports what it repeats.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use super::script::Crashes;
 use super::{Outcome, Simulation};
+use crate::forms::decisions::{DONE, START};
 use crate::rows::STEP;
+use crate::task_steps::StoredStep;
 
 /// The result of [`Simulation::crash_report`]. A correct function has no repeats and no differences.
 #[derive(Clone, Debug, Default)]
@@ -104,8 +106,10 @@ impl Simulation {
             counts.insert(name.clone(), count().saturating_sub(*before));
         }
         let rows = outcome.steps.iter().chain(&outcome.cleanup);
+        // The number of rows `NAME:done` depends on timing: items that complete together share one.
+        let done_rows: HashSet<String> = rows.clone().filter_map(done_row_after).collect();
         let steps = rows
-            .filter(|row| row.kind == STEP)
+            .filter(|row| row.kind == STEP && !done_rows.contains(&row.name))
             .map(|row| format!("the step '{}'", row.name));
         let subtasks = outcome
             .subtasks
@@ -120,4 +124,12 @@ impl Simulation {
         }
         counts
     }
+}
+
+/// If a row is the first one of a fan-out, the name of the rows that record its completions.
+fn done_row_after(row: &StoredStep) -> Option<String> {
+    // The name of a timeout's row, or of a step of the program, can have this suffix too.
+    let name = row.name.strip_suffix(START)?;
+    let plan = row.result.0.as_object()?;
+    (plan.contains_key("limit") && plan.contains_key("keys")).then(|| format!("{name}{DONE}"))
 }

@@ -20,6 +20,7 @@ internal sealed class FanOutFailedException(int? item)
 internal static class Decisions
 {
     public const string Start = ":start"; // the suffix of the first row of a fan-out or a timeout
+    public const string Done = ":done"; // the suffix of the rows that record which items have completed
 
     private const int IdDigits = 12;
 

@@ -251,7 +251,7 @@ internal sealed class FanOut<TItem, TResult>(
     private async Task<JsonElement> DecideAsync(int number, CancellationToken cancellation)
     {
         Scope.Current = Scope.Of(run.Owner).InBranch(_id);
-        var (name, key) = ($"{plan.Name}:done", $"{number}");
+        var (name, key) = (plan.Name + Decisions.Done, $"{number}");
         return await Decisions
             .DecideAsync(run, name, _ => ChooseAsync(), cancellation, key)
             .ConfigureAwait(false);

@@ -1,6 +1,7 @@
 using System.Text.Json;
 using System.Text.Json.Nodes;
 using System.Text.Json.Serialization;
+using Mq9.Forms;
 using Mq9.Nats;
 using Mq9.Replays;
 using Mq9.Runs;
@@ -94,6 +95,7 @@ internal sealed class SimulatedBroker : IWorkplace
     private readonly Dictionary<string, Queue<object?>> _subtasks;
     private readonly WireSignal[] _signals;
     private readonly Dictionary<string, object?> _children = []; // their results, by their names
+    private readonly HashSet<string> _doneRows = []; // NAME:done of each fan-out
     private long _skippedMs;
     private string? _missing; // what the function needs, and the script does not have
 
@@ -318,6 +320,30 @@ internal sealed class SimulatedBroker : IWorkplace
 
     private void Count(string action) => Counts[action] = Counts.GetValueOrDefault(action) + 1;
 
+    /// <summary>
+    /// Leaves out the rows <c>NAME:done</c> of fan-outs. Items that complete together share such a
+    /// row, so the number of these rows depends on timing.
+    /// </summary>
+    private void CountStep(string name, JsonElement? value)
+    {
+        // The name of a timeout's row, or of a step of the program, can have the same suffix.
+        if (name.EndsWith(Decisions.Start, StringComparison.Ordinal) && HasFanOutPlan(value))
+        {
+            _doneRows.Add(name[..^Decisions.Start.Length] + Decisions.Done);
+        }
+        if (!_doneRows.Contains(name))
+        {
+            Count($"the step '{name}'");
+        }
+    }
+
+    private static bool HasFanOutPlan(JsonElement? value) =>
+        value is { ValueKind: JsonValueKind.Object } fields
+        && fields.TryGetProperty("result", out var plan)
+        && plan.ValueKind == JsonValueKind.Object
+        && plan.TryGetProperty("limit", out _)
+        && plan.TryGetProperty("keys", out _);
+
     private JsonElement JsonOf(object? value) => Client.Values.ToJson(value, "value");
 
     private async Task<ReadOnlyMemory<byte>> ReplyAsync(Attempts attempts, Request request)
@@ -419,7 +445,7 @@ internal sealed class SimulatedBroker : IWorkplace
             var row = item.Deserialize(RunJson.Default.WireRow)!;
             if (row.Kind == Kind.Step)
             {
-                Count($"the step '{row.Name}'");
+                CountStep(row.Name ?? "", row.Value);
             }
             if (row.Kind is Kind.Step or Kind.Sleep or Kind.Wait or Kind.Signal or Kind.Subtask)
             {

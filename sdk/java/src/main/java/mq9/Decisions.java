@@ -16,6 +16,9 @@ final class Decisions {
     /** The suffix of the first row of a fan-out or a timeout. */
     static final String START = ":start";
 
+    /** The suffix of the rows that record which items have completed. */
+    static final String DONE = ":done";
+
     /** The decisions that only record a time, an id or a random seed. */
     static final Set<String> VALUE_NAMES = Set.of("mq9:now", "mq9:uuid", "mq9:random");
 

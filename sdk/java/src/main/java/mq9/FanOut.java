@@ -235,7 +235,9 @@ final class FanOut<T, R> {
     }
 
     private Decision recordedDecision(long number) {
-        lastCall = run.describeDecision(plan.name() + ":done", Bytes.utf8(Long.toString(number)));
+        lastCall =
+                run.describeDecision(
+                        plan.name() + Decisions.DONE, Bytes.utf8(Long.toString(number)));
         lastCall.isKeyed = true;
         return run.perform(
                 lastCall,

@@ -6,6 +6,7 @@ import java.util.ArrayList;
 import java.util.Base64;
 import java.util.Comparator;
 import java.util.HashMap;
+import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Queue;
@@ -63,6 +64,7 @@ final class SimulatedBroker extends Connection {
     private final String cancelAt; // or null
     private final Map<List<Object>, Answer> openQuestions = new HashMap<>();
     private final Map<String, Integer> counts = new TreeMap<>();
+    private final Set<String> doneRows = new HashSet<>(); // NAME:done of each fan-out
     private final long startMs = System.currentTimeMillis();
     private final Map<String, Map<String, Object>> children =
             new HashMap<>(); // their states, by their names
@@ -102,6 +104,30 @@ final class SimulatedBroker extends Connection {
 
     private void count(String action) {
         counts.merge(action, 1, Integer::sum);
+    }
+
+    /**
+     * Leaves out the rows {@code NAME:done} of fan-outs. Items that complete together share such a
+     * row, so the number of these rows depends on timing.
+     */
+    private void countStep(Fields row) {
+        String name = row.text("name");
+        if (startsFanOut(row)) {
+            int end = name.length() - Decisions.START.length();
+            doneRows.add(name.substring(0, end) + Decisions.DONE);
+        }
+        if (!doneRows.contains(name)) {
+            count("the step '" + name + "'");
+        }
+    }
+
+    /** The name of a timeout's row, or of a step of the program, can have the same suffix. */
+    private static boolean startsFanOut(Fields row) {
+        return row.text("name").endsWith(Decisions.START)
+                && row.map().get("value") instanceof Map<?, ?> value
+                && value.get("result") instanceof Map<?, ?> plan
+                && plan.containsKey("limit")
+                && plan.containsKey("keys");
     }
 
     boolean isCanceled() {
@@ -355,7 +381,7 @@ final class SimulatedBroker extends Connection {
                             : item.number("at_ms"));
             stored.rows.add(row);
             if (item.text("kind").equals(Row.STEP)) {
-                count("the step '" + item.text("name") + "'");
+                countStep(item);
             }
             if (CANCELABLE.contains(item.text("kind"))) {
                 onReached(stored, item.text("name"));

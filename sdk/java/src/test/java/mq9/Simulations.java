@@ -33,6 +33,8 @@ final class Simulations {
         lateSignals();
         timeoutOfASlowThread();
         reportOfRepeats();
+        itemsThatCompleteApartAreNoRepeat();
+        stepWithTheNameOfAFanOutRowIsCounted();
         errorReachesTheCallerByDefault();
         errorUsesTheAttemptsOfItsStep();
         caughtErrorIsNotTriedAgain();
@@ -143,6 +145,32 @@ final class Simulations {
                         new CrashReport.Repeat("mails", "the last line", 2, 1)),
                 report.repeats());
         checkEqual(List.of(), report.differences());
+    }
+
+    /** Without a crash, items can share a row. All other simulations have the limit 1. */
+    private static void itemsThatCompleteApartAreNoRepeat() {
+        AtomicInteger limit = new AtomicInteger(8);
+        List<Integer> items = List.of(1, 2, 3, 4, 5, 6, 7, 8);
+        WorkFunction doubles =
+                task -> {
+                    MapOptions<Integer> options = new MapOptions<>();
+                    return task.map("items", items, n -> 2 * n, options.limit(limit.getAndSet(1)));
+                };
+        checkEqual(List.of(), new Simulation(doubles).crashReport("go", Map.of()).repeats());
+    }
+
+    private static void stepWithTheNameOfAFanOutRowIsCounted() {
+        AtomicInteger payments = new AtomicInteger(1);
+        WorkFunction paysAgain =
+                task -> {
+                    task.step("pay:start", Object.class, () -> Map.of("keys", List.of("a")));
+                    for (int left = payments.getAndSet(2); left > 0; left--) {
+                        task.step("pay:done", String.class, () -> "paid");
+                    }
+                    return null;
+                };
+        CrashReport report = new Simulation(paysAgain).crashReport("go", Map.of());
+        checkEqual("the step 'pay:done'", report.repeats().getFirst().what());
     }
 
     private static void errorReachesTheCallerByDefault() {
