@@ -5,10 +5,11 @@ The report says what the function repeats or observes differently.
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Unpack
+from typing import Any, Final, NamedTuple, Unpack
 
 from mq9.client.data.wire import Payload
 from mq9.client.durable.forms.decisions import DONE, START
@@ -21,6 +22,10 @@ from mq9.testing.simulation import Simulation, run_to_end
 from mq9.testing.stand_in_client import SimulatedRun
 
 Effects = Mapping[str, Callable[[], int]]
+
+# The row count for a crash after the last line. It is not derived from the calm run, because a
+# fan-out can have more rows in one simulation than in another.
+_AFTER_ALL_ROWS: Final = sys.maxsize
 
 
 class Repeat(NamedTuple):
@@ -188,7 +193,7 @@ async def simulate_crashes(
     # each with its first occasion
     differences = dict.fromkeys(calm.differences(), "without a crash")
     notices = calm.notices()
-    for row_count in range(1, len(calm.crash_rows()) + 2):
+    for row_count in (*range(1, len(calm.crash_rows()) + 1), _AFTER_ALL_ROWS):
         crashing = _CrashingSimulation(function, script, row_count)
         try:
             _, counts = await crashing.count(payload, effects)

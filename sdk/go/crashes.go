@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 )
 
@@ -50,6 +51,10 @@ func SimulateCrashes(
 	for index := range len(calm.Steps) + 1 {
 		s := newSimulation(function, payload, script)
 		s.crashNumber = index + 1
+		if index == len(calm.Steps) {
+			// The last line. A fan-out can have more rows in this simulation than in the calm one.
+			s.crashNumber = math.MaxInt
+		}
 		texts, counts, err := s.observe(ctx, effects)
 		if err != nil {
 			return nil, err

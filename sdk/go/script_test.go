@@ -160,6 +160,7 @@ func TestItemsThatCompleteApartAreNoRepeat(t *testing.T) {
 	if err != nil || report.Repeats != nil {
 		t.Fatal(report, err)
 	}
+	expectEqual(t, report.Crashes[len(report.Crashes)-1], "the last line")
 }
 
 func TestStepWithTheNameOfAFanOutRowIsCounted(t *testing.T) {

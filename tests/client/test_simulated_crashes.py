@@ -198,6 +198,7 @@ async def test_items_that_complete_apart_are_no_repeat():
     report = await simulate_crashes(function)
     assert [step.name for step in report.outcome.steps].count("items:done") < 3
     assert (report.outcome.result, report.repeats) == ([2, 4, 6], [])
+    assert report.crashes[-1] == "the last line"
 
 
 @pytest.mark.anyio

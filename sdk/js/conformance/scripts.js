@@ -112,6 +112,7 @@ const doubles = (_, task) =>
 const fanOut = await simulateCrashes(doubles, "");
 assert.ok(fanOut.outcome.steps.filter(({ name }) => name === "items:done").length < 3);
 assert.deepEqual([fanOut.outcome.result, fanOut.repeats], [[2, 4, 6], []]);
+assert.equal(fanOut.crashes.at(-1), "the last line");
 
 // A step of the program with the name of such a row is counted.
 const payments = [1];

@@ -50,7 +50,9 @@ export async function simulateCrashes(
   const [outcome, expectedCounts] = await counted(withCrashAt(0), effects);
   const report: CrashReport = { outcome, crashes: [], repeats: [], differences: [] };
   const knownTexts = new Set(outcome.warnings);
-  for (let number = 1; number <= outcome.steps.length + 1; number++) {
+  // Infinity is the last line, also if a fan-out has more rows than it had in the calm run.
+  const crashNumbers = [...outcome.steps.map((_, index) => index + 1), Infinity];
+  for (const number of crashNumbers) {
     const simulation = withCrashAt(number);
     const [texts, counts] = await observed(simulation, effects);
     const after = simulation.crashPoint;
