@@ -174,7 +174,7 @@ class Transport:
                     await self._peers_changed.wait()
                     self._start_dialers(tasks)
         finally:
-            server.close()
+            await _stop_listening(server)
             for writer in self._in.values():
                 writer.transport.abort()
 
@@ -505,6 +505,22 @@ def _write_hello(
 ) -> None:
     body = message.SerializeToString()
     writer.write(LENGTH.pack(len(body)) + body)
+
+
+async def _stop_listening(server: asyncio.Server) -> None:
+    """Close a server, also in a cancelled task, without leaking a connection that it has accepted.
+
+    Asyncio gives an accepted socket its transport one iteration later. If the server has closed
+    meanwhile, the socket stays open until a garbage collection, which then logs a traceback.
+    """
+    loop = asyncio.get_running_loop()
+    try:
+        if isinstance(loop, asyncio.SelectorEventLoop):  # Other loops accept in another way.
+            for listener in server.sockets:
+                loop.remove_reader(listener)
+            await anyio.lowlevel.cancel_shielded_checkpoint()
+    finally:
+        server.close()
 
 
 def _set_socket_options(writer: asyncio.StreamWriter) -> None:

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import pickle
+import socket
+import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
+import anyio
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -71,6 +75,36 @@ async def rejected(node: Node, count: int = 1) -> None:
         return node.transport.rejected >= count
 
     await until("a rejected connection", is_enough)
+
+
+@pytest.mark.parametrize("iterations", range(8))
+def test_node_that_stops_while_a_peer_connects_leaks_nothing(monkeypatch, iterations) -> None:
+    """A stop takes several iterations of the event loop, and the peer can connect in each.
+
+    This needs asyncio's own loop, as the Raft thread has it: that of async tests hides the leak.
+    """
+    gc.collect()
+    ignored_errors = []
+    monkeypatch.setattr(sys, "unraisablehook", lambda each: ignored_errors.append(each.exc_value))
+    node = Node(Identity("a", "mq9", SECRET), {})
+
+    async def skip_iterations(count: int) -> None:
+        for _ in range(count):
+            await anyio.lowlevel.checkpoint()
+
+    async def connect() -> None:
+        await skip_iterations(iterations)
+        with suppress(ConnectionRefusedError):
+            socket.create_connection(("127.0.0.1", node.port)).close()
+
+    async def start_and_stop() -> None:
+        async with anyio.create_task_group() as tasks, running(node):
+            tasks.start_soon(connect)
+            await skip_iterations(2)
+
+    asyncio.run(start_and_stop())
+    gc.collect()
+    assert ignored_errors == []
 
 
 def rotating(name: str, secret: str, alternate: str = "") -> Identity:
