@@ -512,8 +512,9 @@ func peerKeys(record *callRecord) []recordKey {
 }
 
 // mayStartFromTop reports whether a call can belong to a saved record. If a newer one has the same
-// name, the function is a loop, and skips those.
-func mayStartFromTop(records []*callRecord) (hasNewer bool) {
+// name, the function is a loop, and skips those. Only a call after the Save can show that it is no
+// loop, so a carried record is not enough.
+func mayStartFromTop(records []*callRecord) (hasCallAfterSave bool) {
 	topics := map[[2]string]bool{} // whether they are saved
 	for _, record := range records {
 		topic := [2]string{record.began.Name}
@@ -524,7 +525,10 @@ func mayStartFromTop(records []*callRecord) (hasNewer bool) {
 		if isSaved, isKnown := topics[topic]; isKnown && isSaved != record.isSaved {
 			return false
 		}
-		topics[topic], hasNewer = record.isSaved, hasNewer || !record.isSaved
+		topics[topic] = record.isSaved
+		if !record.isSaved && !record.isCarried {
+			hasCallAfterSave = true
+		}
 	}
-	return hasNewer
+	return hasCallAfterSave
 }

@@ -82,6 +82,7 @@ type callRecord struct {
 	isRequired     bool // later outcomes wait for this call
 	isByName       bool // it is found by key and place alone
 	isSaved        bool // the snapshot replaces it
+	isCarried      bool // it has begun before the snapshot, and was open at the Save
 	isClaimed      bool // by a call of this run
 	isSkipped      bool // a stall has stopped waiting for its call
 	isAfterVoid    bool // it has followed an error whose call runs again
@@ -270,6 +271,7 @@ func (j *journal) addCall(began *orderEvent, in *row, isSaved bool) {
 	isNew := j.byID[began.ID] == nil
 	record := j.record(began.ID)
 	record.began, record.isSaved = *began, isSaved
+	record.isCarried = !isSaved && began.ID <= j.lastSaved
 	record.isRequired = !began.Optional && !isSaved
 	j.last = max(j.last, began.ID)
 	if !isNew {

@@ -328,6 +328,25 @@ async def test_save_is_refused_only_inside_a_form():
     assert results_of(outcome, "second:start")
 
 
+async def test_round_after_a_timeout_and_a_save_runs_its_steps():
+    charges = []
+
+    def charge():
+        charges.append(len(charges) + 1)
+        return charges[-1]
+
+    async def function(_, task):
+        receipts = [*(task.snapshot or []), await task.step("charge", charge)]
+        async with task.timeout("confirmation", DAY_S):
+            await task.step("confirm", bool)
+        if len(receipts) == 3:
+            return receipts
+        await task.save(receipts)
+        raise mq9.RetryLater(1)
+
+    assert (await simulate(function)).result == charges == [1, 2, 3]
+
+
 async def test_forms_inside_a_step_store_nothing():
     async def function(_, task):
         async def work():

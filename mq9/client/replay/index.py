@@ -422,11 +422,14 @@ def _peer_keys(record: Record) -> Iterator[Key]:
         yield "function and key", began.kind, began.work, record.input
 
 
-def _may_start_from_top(records: Iterable[Record]) -> bool:
+def _may_start_from_top(records: Collection[Record]) -> bool:
     """Whether a call can belong to a saved record after the function has read its snapshot.
 
     If a newer record has the name of a saved one, the function is a loop, and skips the saved ones.
+    Only a call after the `save` can show that it is no loop, so a carried record is not enough.
     """
+    if all(record.is_saved or record.is_carried for record in records):
+        return False
     saved: set[tuple[str, str]] = set()
     newer: set[tuple[str, str]] = set()
     for record in records:
@@ -436,4 +439,4 @@ def _may_start_from_top(records: Iterable[Record]) -> bool:
             saved.add(name)
         else:
             newer.add(name)
-    return bool(newer) and saved.isdisjoint(newer)
+    return saved.isdisjoint(newer)

@@ -150,6 +150,7 @@ class Record:
     is_required: bool = False  # Later outcomes wait for this call.
     is_by_name: bool = False  # A call finds the record by key and place alone.
     is_saved: bool = False  # The snapshot replaces the record.
+    is_carried: bool = False  # The call has begun before the snapshot, and was open at the `save`.
     is_claimed: bool = False  # A call of this run has the record.
     is_skipped: bool = False  # A stall has stopped waiting for the call.
     is_after_void: bool = False  # The call has followed an error whose call runs again.
@@ -275,6 +276,7 @@ class Journal:
                 _retire_replaced(self.records[began.replaces], began)
         record = self.records[began.id]
         record.began, record.is_saved = began, is_saved
+        record.is_carried = not is_saved and began.id <= self.last_saved
         record.is_required = not (began.optional or is_saved)
         self.last = max(self.last, began.id)
 

@@ -166,6 +166,8 @@ export class Recorded {
   isByName = false;
   /** The snapshot replaces it. */
   isSaved = false;
+  /** The call has begun before the snapshot, and was open at the `save`. */
+  isCarried = false;
   /** Whether a call of this run has claimed the record. */
   isClaimed = false;
   /** Whether a stall has stopped waiting for the call. */
@@ -339,6 +341,7 @@ export class Journal {
     }
     record.began = began;
     record.isSaved = isSaved;
+    record.isCarried = !isSaved && began.id <= this.lastSaved;
     record.isRequired = !(began.optional || isSaved);
     this.last = Math.max(this.last, began.id);
   }

@@ -395,11 +395,13 @@ function* peerKeys(record: Recorded): Generator<Key> {
  * Whether a call can belong to a saved record after the function has read its snapshot.
  *
  * If a newer record has the name of a saved one, the function is a loop, and skips the saved ones.
+ * Only a call after the `save` can show that it is no loop, so a carried record is not enough.
  */
 function mayStartFromTop(records: Recorded[]): boolean {
+  if (records.every((each) => each.isSaved || each.isCarried)) return false;
   const topic = ({ began, input }: Recorded) =>
     keyOf(began.name, began.kind === "answer" && !began.place ? input : "");
   const saved = new Set(records.filter((each) => each.isSaved).map(topic));
   const newer = records.filter((each) => !each.isSaved);
-  return newer.length > 0 && !(saved.size && newer.some((each) => saved.has(topic(each))));
+  return !(saved.size && newer.some((each) => saved.has(topic(each))));
 }

@@ -655,15 +655,16 @@ fn peer_keys(record: &Record) -> Vec<Key> {
 /// Whether a call can belong to a saved record after the function has read its snapshot.
 ///
 /// If a newer record has the name of a saved one, the function is a loop, and skips the saved ones.
+/// Only a call after the `save` can show that it is no loop, so a carried record is not enough.
 pub(crate) fn may_start_from_top<'a>(records: impl Iterator<Item = &'a Record>) -> bool {
     let (mut saved, mut newer) = (HashSet::new(), HashSet::new());
-    for Record {
-        began, is_saved, ..
-    } in records
-    {
+    let mut has_call_after_save = false;
+    for record in records {
+        let (began, is_saved) = (&record.began, record.is_saved);
         let is_unnamed = began.kind == ANSWER && began.place == 0;
-        let topics = if *is_saved { &mut saved } else { &mut newer };
+        let topics = if is_saved { &mut saved } else { &mut newer };
         topics.insert((&began.name, is_unnamed.then(|| began.input())));
+        has_call_after_save |= !is_saved && !record.is_carried;
     }
-    !newer.is_empty() && saved.is_disjoint(&newer)
+    has_call_after_save && saved.is_disjoint(&newer)
 }

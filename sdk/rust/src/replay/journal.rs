@@ -162,6 +162,8 @@ pub(crate) struct Record {
     pub is_by_name: bool,
     /// The snapshot replaces it.
     pub is_saved: bool,
+    /// The call has begun before the snapshot, and was open at the `save`.
+    pub is_carried: bool,
     /// Whether a call of this run has claimed the record.
     pub is_claimed: bool,
     /// Whether a stall has stopped waiting for the call.
@@ -371,8 +373,10 @@ impl Journal {
                 retire_replaced(replaced, began);
             }
         }
+        let is_carried = !is_saved && began.id <= self.last_saved;
         let record = self.record_mut(began.id);
         (record.began, record.is_saved) = (began.clone(), is_saved);
+        record.is_carried = is_carried;
         record.is_required = !began.optional && !is_saved;
         self.last = self.last.max(began.id);
     }

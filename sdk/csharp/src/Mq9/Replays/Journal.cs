@@ -65,6 +65,9 @@ internal sealed class Recorded(JournalEvent began)
     /// <summary>The snapshot replaces it.</summary>
     public bool IsSaved { get; set; }
 
+    /// <summary>It has begun before the snapshot, and was open at the save.</summary>
+    public bool IsCarried { get; set; }
+
     /// <summary>A call of this run has it.</summary>
     public bool IsClaimed { get; set; }
 
@@ -280,6 +283,7 @@ internal sealed class Journal
             }
         }
         (record.Began, record.IsSaved) = (began, isSaved);
+        record.IsCarried = !isSaved && began.Id <= LastSaved;
         record.IsRequired = !began.Optional && !isSaved;
         Last = Math.Max(Last, began.Id);
     }

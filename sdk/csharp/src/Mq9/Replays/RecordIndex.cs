@@ -35,8 +35,10 @@ internal sealed class RecordIndex
         _mixedNames = [.. mixed.Select(each => each.Key)];
 
         // If a newer record has the name of a saved one, the function is a loop, and skips those.
+        // Only a call after the save can show that it is no loop, so a carried one is not enough.
+        var hasCallAfterSave = journal.Records.Any(record => !record.IsSaved && !record.IsCarried);
         var topics = journal.Records.ToLookup(record => record.IsSaved, record => record.Topic);
-        _startsFromTop = topics[false].Any() && !topics[false].Intersect(topics[true]).Any();
+        _startsFromTop = hasCallAfterSave && !topics[false].Intersect(topics[true]).Any();
     }
 
     private enum By

@@ -166,6 +166,7 @@ final class Journal {
         }
         record.began = began;
         record.isSaved = isSaved;
+        record.isCarried = !isSaved && began.id <= lastSaved;
         record.isRequired = !(began.isOptional || isSaved);
         last = Math.max(last, began.id);
     }

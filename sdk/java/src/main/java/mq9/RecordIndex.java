@@ -111,12 +111,16 @@ final class RecordIndex {
     /**
      * Whether a call can belong to a saved record after the function has read its snapshot. If a
      * newer record has the name of a saved one, the function is a loop, and skips the saved ones.
+     * Only a call after the save can show that it is no loop, so a carried record is not enough.
      */
     private static boolean mayStartFromTop(List<Recorded> records) {
+        if (records.stream().allMatch(record -> record.isSaved || record.isCarried)) {
+            return false;
+        }
         Set<List<String>> saved = new HashSet<>();
         Set<List<String>> newer = new HashSet<>();
         records.forEach(record -> (record.isSaved ? saved : newer).add(record.topic()));
-        return !newer.isEmpty() && Collections.disjoint(saved, newer);
+        return Collections.disjoint(saved, newer);
     }
 
     /** Whether the function may still pass the calls before its snapshot. */

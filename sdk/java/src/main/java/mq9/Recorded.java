@@ -12,6 +12,7 @@ final class Recorded {
     boolean isRequired; // later outcomes wait for this call
     boolean isByName; // it is found by key and place alone
     boolean isSaved; // the snapshot replaces it
+    boolean isCarried; // it has begun before the snapshot, and was open at the save
     boolean isClaimed; // by a call of this run
     boolean isSkipped; // a stall has stopped waiting for its call
     boolean isAfterVoid; // it has followed an error whose call runs again
