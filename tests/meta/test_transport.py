@@ -7,7 +7,7 @@ import gc
 import os
 import pickle
 import socket
-import sys
+import warnings
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -78,14 +78,11 @@ async def rejected(node: Node, count: int = 1) -> None:
 
 
 @pytest.mark.parametrize("iterations", range(8))
-def test_node_that_stops_while_a_peer_connects_leaks_nothing(monkeypatch, iterations) -> None:
+def test_node_that_stops_while_a_peer_connects_leaks_nothing(iterations) -> None:
     """A stop takes several iterations of the event loop, and the peer can connect in each.
 
     This needs asyncio's own loop, as the Raft thread has it: that of async tests hides the leak.
     """
-    gc.collect()
-    ignored_errors = []
-    monkeypatch.setattr(sys, "unraisablehook", lambda each: ignored_errors.append(each.exc_value))
     node = Node(Identity("a", "mq9", SECRET), {})
 
     async def skip_iterations(count: int) -> None:
@@ -102,9 +99,11 @@ def test_node_that_stops_while_a_peer_connects_leaks_nothing(monkeypatch, iterat
             tasks.start_soon(connect)
             await skip_iterations(2)
 
-    asyncio.run(start_and_stop())
-    gc.collect()
-    assert ignored_errors == []
+    gc.collect()  # The garbage of earlier tests does not count.
+    with warnings.catch_warnings(record=True, action="always", category=ResourceWarning) as leaks:
+        asyncio.run(start_and_stop())
+        gc.collect()
+    assert [str(leak.message) for leak in leaks] == []
 
 
 def rotating(name: str, secret: str, alternate: str = "") -> Identity:
