@@ -272,7 +272,9 @@ class SimulatedRun:
         """
         if self.running is not None:
             self.has_crashed = True
-            self.running.open_run().waits.close()
+            waits = self.running.open_run().waits
+            waits.forms.spares_running_steps = True
+            waits.close()
 
     def on_returned(self) -> None:
         """The function has returned."""

@@ -6,12 +6,14 @@ import asyncio
 import gc
 import secrets
 import sys
+import threading
 import weakref
 
 import pytest
 
 from mq9.testing import ScriptError, simulate_crashes, simulate_crashes_sync
 from tests.cluster.load import pause
+from tests.support.real_time import block_for
 
 
 class World:
@@ -199,6 +201,31 @@ async def test_items_that_complete_apart_are_no_repeat():
     assert [step.name for step in report.outcome.steps].count("items:done") < 3
     assert (report.outcome.result, report.repeats) == ([2, 4, 6], [])
     assert report.crashes[-1] == "the last line"
+
+
+@pytest.mark.parametrize("has_threads", [False, True])
+def test_crash_lets_the_running_steps_of_a_fan_out_end(has_threads):
+    """The first item's step ends, and so causes a crash, only once the second one has paid."""
+    payments, second_has_paid = [], threading.Event()
+
+    def pay(number):
+        if number == 1:
+            assert second_has_paid.wait(60)
+            second_has_paid.clear()
+        payments.append(number)
+        if number == 2:
+            second_has_paid.set()
+            block_for(0.05)  # Its reply is still on the way at the crash.
+
+    def in_threads(_, task):
+        task.map("items", lambda number: task.step("pay", pay, number), [1, 2])
+
+    async def on_loop(_, task):
+        await task.map("items", lambda number: task.step("pay", pay, number), [1, 2])
+
+    function = in_threads if has_threads else on_loop
+    report = simulate_crashes_sync(function, effects={"payments": lambda: len(payments)})
+    assert report.repeats == []
 
 
 @pytest.mark.anyio

@@ -87,6 +87,8 @@ class FanOut(Generic[Item, Result]):
         finally:
             forms.fan_outs -= 1
             self._coordinator.cancel()
+            if forms.spares_running_steps:
+                await self._gate.close()
             self._cancel_items()
             await self._until(lambda: not self._tasks)
 

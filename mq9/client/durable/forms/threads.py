@@ -74,6 +74,8 @@ class ThreadBlock:
             await self.until_left()
         except BaseException:  # a cancellation, or the end of the run
             self.is_canceled = True
+            if self.run.waits.forms.spares_running_steps:
+                raise
             for task, is_durable in self._calls.items():
                 if is_durable:
                     task.cancel()
