@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     from mq9.testing.simulation import Simulation
 
 URL: Final = "nats://simulation.invalid"  # nothing connects to it
+# A step may wait for a timeout or for another item, which the crash has stopped.
+CRASH_GRACE_S: Final = 2.0
 LEASE_S: Final = 30
 
 Result = TypeVar("Result")
@@ -273,7 +275,7 @@ class SimulatedRun:
         if self.running is not None:
             self.has_crashed = True
             waits = self.running.open_run().waits
-            waits.forms.spares_running_steps = True
+            waits.forms.crash_grace_s = CRASH_GRACE_S
             waits.close()
 
     def on_returned(self) -> None:

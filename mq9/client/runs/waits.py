@@ -82,9 +82,9 @@ class OpenForms:
     items: set[asyncio.Task[Any]] = field(default_factory=set)
     timers: set[asyncio.Task[Any]] = field(default_factory=set)
     threads: set[FormThread] = field(default_factory=set)
-    # After a simulated crash, the forms let their running steps end, as other branches do.
-    # Otherwise the crash report would blame the function for their repeats.
-    spares_running_steps: bool = False
+    # A simulated crash gives the running steps of the forms this time to end. If the forms canceled
+    # them at once, the crash report would blame the function for their repeats.
+    crash_grace_s: float = 0.0
 
     def is_timer(self, wait: Wait) -> bool:
         """Whether this is the sleep of a timeout. It alone is no reason to suspend the task."""

@@ -87,8 +87,8 @@ class FanOut(Generic[Item, Result]):
         finally:
             forms.fan_outs -= 1
             self._coordinator.cancel()
-            if forms.spares_running_steps:
-                await self._gate.close()
+            if forms.crash_grace_s:
+                await self._gate.close(forms.crash_grace_s)
             self._cancel_items()
             await self._until(lambda: not self._tasks)
 

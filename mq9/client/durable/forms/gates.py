@@ -43,11 +43,11 @@ class Gate:
         finally:
             current_gates.set(outer)
 
-    async def close(self) -> None:
+    async def close(self, timeout_s: float | None = None) -> None:
         """Let no further step start, and wait for the running ones."""
         self._is_closed = True
         with suppress(TimeoutError):
-            async with asyncio.timeout(FAN_OUT_STOP_S_MAX):
+            async with asyncio.timeout(timeout_s or FAN_OUT_STOP_S_MAX):
                 while self._running_steps:
                     self._is_idle.clear()
                     await self._is_idle.wait()

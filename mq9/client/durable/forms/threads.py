@@ -74,10 +74,11 @@ class ThreadBlock:
             await self.until_left()
         except BaseException:  # a cancellation, or the end of the run
             self.is_canceled = True
-            if self.run.waits.forms.spares_running_steps:
-                raise
+            grace_s = self.run.waits.forms.crash_grace_s
             for task, is_durable in self._calls.items():
-                if is_durable:
+                if is_durable and grace_s:
+                    self.run.link.loop.call_later(grace_s, task.cancel)
+                elif is_durable:
                     task.cancel()
             raise
         if self._failure is not None:
