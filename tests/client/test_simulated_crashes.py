@@ -228,6 +228,35 @@ def test_crash_lets_the_running_steps_of_a_fan_out_end(has_threads):
     assert report.repeats == []
 
 
+@pytest.mark.slow
+@pytest.mark.anyio
+async def test_crash_cancels_a_step_that_waits_for_another_item():
+    """The crash stops the item that would end the step. The inner fan-out must cancel it."""
+    waiting = []
+
+    async def wait_for(event):
+        waiting.append(event)
+        try:
+            await event.wait()
+        finally:
+            waiting.remove(event)
+
+    async def function(_, task):
+        is_prepared = asyncio.Event()
+
+        async def item(role):
+            if role == "waits":
+                return await task.step("wait", lambda: wait_for(is_prepared))
+            await task.step("prepare", pause, 0.1)
+            await task.step("check", bool)
+            return is_prepared.set()
+
+        await task.map("outer", lambda _: task.map("inner", item, ["waits", "prepares"]), [1])
+
+    await simulate_crashes(function)
+    assert waiting == []
+
+
 @pytest.mark.anyio
 async def test_step_with_the_name_of_a_fan_out_row_is_counted():
     payments = iter([1])

@@ -87,9 +87,11 @@ class FanOut(Generic[Item, Result]):
         finally:
             forms.fan_outs -= 1
             self._coordinator.cancel()
-            if forms.crash_grace_s:
-                await self._gate.close(forms.crash_grace_s)
-            self._cancel_items()
+            try:
+                if forms.crash_grace_s:
+                    await self._gate.close(forms.crash_grace_s)
+            finally:  # an outer fan-out can cancel that wait
+                self._cancel_items()
             await self._until(lambda: not self._tasks)
 
     async def next_result(self) -> tuple[int, Result] | None:
