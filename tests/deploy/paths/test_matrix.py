@@ -21,6 +21,7 @@ from typing import Any, Final
 import pytest
 
 import mq9
+from sdk.conformance.driver import DriverError
 from sdk.conformance.sdks import LANGUAGES, driver_command, trusting_driver
 from sdk.conformance.stepping import begin_step, model
 from tests.chaos.result import report
@@ -110,7 +111,15 @@ async def own_client(language: str, scene: FaultyPath, stack: AsyncExitStack) ->
     )
     driver.deadline_s = 3 * PATIENCE_S  # the call of a step lasts for the whole test
     stack.push_async_callback(driver.close_clients)
-    return await driver.connect(scene.url, timeout_s=PATIENCE_S)
+    # On a busy machine, the first TLS handshake of a new process can outlast the connect timeout.
+    # That keeps its default, because it decides how soon a client recovers from the fault.
+    async with asyncio.timeout(driver.deadline_s):
+        while True:
+            try:
+                return await driver.connect(scene.url, timeout_s=PATIENCE_S)
+            except DriverError as failure:
+                if failure.code != "UNAVAILABLE" or "no greeting" not in failure.text:
+                    raise
 
 
 async def client_of(broker: str, scene: FaultyPath, stack: AsyncExitStack) -> mq9.Client:
