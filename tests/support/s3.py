@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from http import HTTPStatus
+from http.client import HTTPConnection
 from typing import Any, Final
 
 BUCKET: Final = "backups"
@@ -17,7 +19,10 @@ CREDENTIALS: Final = {
 
 @contextmanager
 def s3_server(address: str = "127.0.0.1") -> Iterator[dict[str, str]]:
-    """Start a server with an empty bucket. Yields the environment variables for its clients."""
+    """Start a server with an empty bucket. Yields the environment variables for its clients.
+
+    All servers of a process share moto's buckets, so a process can use only one at a time.
+    """
     import boto3  # noqa: PLC0415  # as the next one: takes long, and most processes of a run do not need it
     from moto.server import ThreadedMotoServer  # noqa: PLC0415
 
@@ -26,6 +31,9 @@ def s3_server(address: str = "127.0.0.1") -> Iterator[dict[str, str]]:
     host, port = server.get_host_and_port()
     url = f"http://{host}:{port}"
     try:
+        with closing(HTTPConnection(host, port)) as connection:
+            connection.request("POST", "/moto-api/reset")  # deletes the objects of earlier tests
+            assert connection.getresponse().status == HTTPStatus.OK
         client: Any = boto3.client(
             "s3",
             endpoint_url=url,
