@@ -86,6 +86,15 @@ final class Branches {
             }
         }
 
+        private boolean descendsFrom(Branch ancestor) {
+            for (Branch each = parent; each != null; each = each.parent) {
+                if (each == ancestor) {
+                    return true;
+                }
+            }
+            return false;
+        }
+
         void onJoined() {
             runningSinceNs = 0;
             join = Join.NONE;
@@ -307,10 +316,18 @@ final class Branches {
                         .anyMatch(branch -> branch.isForeign || waitsUnseen.test(branch));
     }
 
-    /** Whether a thread that this branch has started still runs. That of a pool never ends. */
-    boolean hasRunningChild(Branch parent) {
-        return others.values().stream()
-                .anyMatch(each -> each.parent == parent && (!each.isForeign || each.isInCall));
+    private boolean hasRunningChild(Branch parent) {
+        return running().anyMatch(each -> each.parent == parent);
+    }
+
+    /** Whether a thread still runs that this branch has started, also through other threads. */
+    boolean hasRunningDescendant(Branch ancestor) {
+        return running().anyMatch(each -> each.descendsFrom(ancestor));
+    }
+
+    /** The thread of a pool never ends, so it counts only while it is in a call. */
+    private Stream<Branch> running() {
+        return others.values().stream().filter(each -> !each.isForeign || each.isInCall);
     }
 
     boolean hasQueued() {

@@ -182,12 +182,13 @@ final class Dispatcher {
     }
 
     /**
-     * A sequence that continues while some of its threads still run has seen a race. This is judged
-     * when the function has settled, because a thread ends shortly after its future.
+     * A sequence that continues while some of its threads still run has seen a race. Nested threads
+     * count too: a thread can end at the first error of its children, and leave the others running.
+     * This is judged when the function has settled, because a thread ends shortly after its future.
      */
     private void observeRaces() {
         for (OpenCall opened = joining.poll(); opened != null; opened = joining.poll()) {
-            if (run.branches.hasRunningChild(opened.branch)) {
+            if (run.branches.hasRunningDescendant(opened.branch)) {
                 replay.matcher.lockstep.onRaced(opened.call);
             }
         }

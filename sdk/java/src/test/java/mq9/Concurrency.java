@@ -60,6 +60,8 @@ final class Concurrency {
         recordedRace();
         otherWinnerInAThread();
         otherWinnerFromAThread();
+        otherWinnerOfNestedThreads();
+        sameWinnerOfNestedThreads();
         canceledLoser();
         handledError();
         equalStepsInThreads();
@@ -265,6 +267,43 @@ final class Concurrency {
                 };
         Forms.checkFails("paused", function);
         checkEqual(List.of("a"), orders);
+    }
+
+    /** The thread that has read the race ends, so only its loser shows the race. */
+    private static void otherWinnerOfNestedThreads() {
+        List<String> orders = new CopyOnWriteArrayList<>();
+        Forms.checkFails("paused", orderAfterNestedRace("a", "b", orders));
+        checkEqual(List.of("a"), orders);
+    }
+
+    private static void sameWinnerOfNestedThreads() {
+        List<String> orders = new CopyOnWriteArrayList<>();
+        checkReplay("a", orderAfterNestedRace("a", "a", orders));
+        checkEqual(List.of("a"), orders);
+    }
+
+    private static WorkFunction orderAfterNestedRace(
+            String firstWinner, String laterWinner, List<String> orders) {
+        AtomicInteger runs = new AtomicInteger();
+        return task -> {
+            String winner = runs.incrementAndGet() == 1 ? firstWinner : laterWinner;
+            Executor threads = task.executor();
+            CompletableFuture<Void> slowQuote = new CompletableFuture<>();
+            FutureTask<String> race =
+                    new FutureTask<>(() -> {
+                        threads.execute(slowQuote::join);
+                        CompletableFuture.runAsync(() -> quote(task, "a"), threads).join();
+                        return winner;
+                    });
+            threads.execute(race);
+            try {
+                order(task, race.get(), orders);
+            } finally {
+                slowQuote.complete(null);
+            }
+            task.sleep("replay", DAY);
+            return winner;
+        };
     }
 
     private static String raceQuotes(RunningTask task, String winner) throws InterruptedException {
