@@ -15,6 +15,7 @@ internal static class Concurrency
     public static async Task RunAllAsync(Mq9Client client)
     {
         RuntimeShowsAwaiters();
+        JoinIsLooseUntilAwaited();
         await OrderOfCompletionAsync();
         await SemaphoreAsync();
         await ParallelLoopAsync();
@@ -77,6 +78,18 @@ internal static class Concurrency
             Equal(Awaiters.Reached([waits[1]], null).Contains(race), false);
             Equal(Awaiters.Reached(waits, null).Contains(race), true);
         }
+    }
+
+    /// <summary>After Task.Yield, a method can join its branches before its caller awaits it.</summary>
+    private static void JoinIsLooseUntilAwaited()
+    {
+        Task[] calls = [.. Items.Select(_ => new TaskCompletionSource().Task)];
+        var method = AwaitAsync(Task.WhenAll(calls.Select(AwaitAsync)));
+        Equal(Awaiters.IsLoose(calls[0], function: null), true);
+        var function = AwaitAsync(method);
+        Equal(Awaiters.IsLoose(calls[0], function), false);
+
+        static async Task AwaitAsync(Task task) => await task;
     }
 
     /// <summary>Each step ends when the function has seen the next item. Nothing but their order tells the steps apart.</summary>

@@ -69,9 +69,9 @@ internal static class Awaiters
         return chain;
     }
 
-    /// <summary>Whether nobody waits for the branch of this task yet.</summary>
+    /// <summary>Whether nobody waits yet for the branch of this task, or for one around it.</summary>
     public static bool IsLoose(Task task, Task? function) =>
-        Stack(task, function)[^1] is var top && top != function && Of(top) is [];
+        Lineage(task, function).LastOrDefault() is { } outermost && Of(outermost) is [];
 
     /// <summary>The WhenAll or the like that waits for a task.</summary>
     public static Task? Join(Task task) =>
