@@ -85,9 +85,9 @@ internal static class Concurrency
     {
         Task[] calls = [.. Items.Select(_ => new TaskCompletionSource().Task)];
         var method = AwaitAsync(Task.WhenAll(calls.Select(AwaitAsync)));
-        Equal(Awaiters.IsLoose(calls[0], function: null), true);
+        Equal(Awaiters.HasLooseRoot(calls[0], function: null), true);
         var function = AwaitAsync(method);
-        Equal(Awaiters.IsLoose(calls[0], function), false);
+        Equal(Awaiters.HasLooseRoot(calls[0], function), false);
 
         static async Task AwaitAsync(Task task) => await task;
     }

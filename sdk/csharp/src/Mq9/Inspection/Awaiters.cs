@@ -69,8 +69,12 @@ internal static class Awaiters
         return chain;
     }
 
-    /// <summary>Whether nobody waits yet for the branch of this task, or for one around it.</summary>
+    /// <summary>Whether nobody waits for the branch of this task yet.</summary>
     public static bool IsLoose(Task task, Task? function) =>
+        Stack(task, function)[^1] is var top && top != function && Of(top) is [];
+
+    /// <summary>Whether nobody waits yet for the outermost branch around this task.</summary>
+    public static bool HasLooseRoot(Task task, Task? function) =>
         Lineage(task, function).LastOrDefault() is { } outermost && Of(outermost) is [];
 
     /// <summary>The WhenAll or the like that waits for a task.</summary>

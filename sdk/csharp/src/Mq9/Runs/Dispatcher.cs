@@ -290,14 +290,10 @@ internal sealed class Dispatcher(Run run, Replay replay)
     private void Decide()
     {
         _turns.RemoveWhere(turn => turn.IsOver);
-        // After Task.Run or Task.Yield, a branch can make its call before its parent awaits it.
         var mayBeAwaitedSoon =
             _turns.Count == 0
             && run.Owner.RunsElsewhere
-            && _new.Any(each =>
-                each is { Turn.IsOld: false, Block: null, IsOfForm: false }
-                && Awaiters.IsLoose(each.Result, run.Owner.Function)
-            );
+            && _new.GroupBy(each => each.Turn).Any(MayBeAwaitedSoon);
         if (_turns.Count > 0 || mayBeAwaitedSoon)
         {
             AdvanceLater();
@@ -345,6 +341,25 @@ internal sealed class Dispatcher(Run run, Replay replay)
             }
             StallIfDue();
         }
+    }
+
+    /// <summary>
+    /// After Task.Run or Task.Yield, a branch can make its calls before its parent awaits it.
+    /// </summary>
+    private bool MayBeAwaitedSoon(IGrouping<Turn, OpenCall> calls)
+    {
+        if (calls.Key.IsOld)
+        {
+            return false;
+        }
+
+        // A turn that starts a fan-out also joins it, so only the join lacks an awaiter. Later
+        // turns ignore the join: the function may keep it, and each call would then be delayed.
+        var startsFanOut = !calls.Key.IsPrompt && calls.Skip(1).Any();
+        Func<Task, Task?, bool> isLoose = startsFanOut ? Awaiters.HasLooseRoot : Awaiters.IsLoose;
+        return calls.Any(each =>
+            each is { Block: null, IsOfForm: false } && isLoose(each.Result, run.Owner.Function)
+        );
     }
 
     private void Register(OpenCall opened)
