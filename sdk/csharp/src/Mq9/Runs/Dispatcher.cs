@@ -290,11 +290,7 @@ internal sealed class Dispatcher(Run run, Replay replay)
     private void Decide()
     {
         _turns.RemoveWhere(turn => turn.IsOver);
-        var mayBeAwaitedSoon =
-            _turns.Count == 0
-            && run.Owner.RunsElsewhere
-            && _new.GroupBy(each => each.Turn).Any(MayBeAwaitedSoon);
-        if (_turns.Count > 0 || mayBeAwaitedSoon)
+        if (_turns.Count > 0 || MayBeAwaitedSoon())
         {
             AdvanceLater();
             return;
@@ -343,23 +339,31 @@ internal sealed class Dispatcher(Run run, Replay replay)
         }
     }
 
-    /// <summary>
+    /// <summary>Whether the branch of a new call may still get its awaiter.</summary>
+    /// <remarks>
     /// After Task.Run or Task.Yield, a branch can make its calls before its parent awaits it.
-    /// </summary>
-    private bool MayBeAwaitedSoon(IGrouping<Turn, OpenCall> calls)
+    /// </remarks>
+    private bool MayBeAwaitedSoon()
     {
-        if (calls.Key.IsOld)
+        if (!run.Owner.RunsElsewhere)
         {
             return false;
         }
+        var function = run.Owner.Function;
+        if (_new.Any(each => MayWait(each) && Awaiters.IsLoose(each.Result, function)))
+        {
+            return true;
+        }
 
-        // A turn that starts a fan-out also joins it, so only the join lacks an awaiter. Later
-        // turns ignore the join: the function may keep it, and each call would then be delayed.
-        var startsFanOut = !calls.Key.IsPrompt && calls.Skip(1).Any();
-        Func<Task, Task?, bool> isLoose = startsFanOut ? Awaiters.HasLooseRoot : Awaiters.IsLoose;
-        return calls.Any(each =>
-            each is { Block: null, IsOfForm: false } && isLoose(each.Result, run.Owner.Function)
-        );
+        // Only the order of several calls in a turn that is not prompt depends on who awaits their
+        // join: see Timing.Judge. Other calls ignore it, because a function may keep a join for long.
+        return _new.GroupBy(each => each.Turn)
+            .Where(calls => !calls.Key.IsPrompt && calls.Skip(1).Any())
+            .SelectMany(calls => calls)
+            .Any(each => MayWait(each) && Awaiters.HasLooseRoot(each.Result, function));
+
+        static bool MayWait(OpenCall opened) =>
+            opened is { Turn.IsOld: false, Block: null, IsOfForm: false };
     }
 
     private void Register(OpenCall opened)
