@@ -38,6 +38,13 @@ def _press_mouse(tab: Browser, point: dict[str, float], clicks: int) -> None:
         tab.call("Input.dispatchMouseEvent", type=kind, button="left", clickCount=clicks, **point)
 
 
+def _advance_clock(tab: Browser, milliseconds: int) -> None:
+    tab.run(
+        "{ const now = performance.now.bind(performance);"
+        f" performance.now = () => now() + {milliseconds} }}"
+    )
+
+
 def _center(tab: Browser, element: str) -> dict[str, float]:
     box = tab.run(f"{element}.getBoundingClientRect().toJSON()")
     return {"x": box["x"] + box["width"] / 2, "y": box["y"] + box["height"] / 2}
@@ -90,6 +97,9 @@ def test_click_answers_only_the_question_at_which_it_was_aimed(
     )
     tab.run("location.hash = '#/tasks'")
     tab.wait_for(f"{YES}.length === 2")
+    # The totals can come after the table, and move it. The console then refuses a click for a second.
+    see(tab, "Cancel all")
+    _advance_clock(tab, 2000)
     point, other_point = _center(tab, f"{YES}[0]"), _center(tab, f"{YES}[1]")
     _press_mouse(tab, point, 1)
     see(tab, "Answer sent")
