@@ -17,6 +17,7 @@ import pytest
 from celery import Celery
 from celery.app.task import Context
 from celery.exceptions import ChordError, ImproperlyConfigured
+from celery.exceptions import TimeoutError as ResultTimeout
 from kombu import Connection, Exchange, Queue
 from kombu.exceptions import ChannelError, OperationalError
 
@@ -282,6 +283,17 @@ def test_results_are_stored_expire_and_go(shared_server: ServerProcess, app: Any
     assert message.expires_at - message.create_time == pytest.approx(86_400, abs=2)
     app.AsyncResult("plain").forget()
     assert app.AsyncResult("plain").state == "PENDING"
+
+
+def test_group_is_read_without_a_wait(app: Any) -> None:
+    def results() -> Any:
+        return app.GroupResult("group", [app.AsyncResult("first"), app.AsyncResult("second")])
+
+    app.backend.mark_as_done("first", 1)
+    with pytest.raises(ResultTimeout):
+        results().get(timeout=0)
+    app.backend.mark_as_done("second", 2)
+    assert results().get(timeout=0) == [1, 2]
 
 
 def finish(app: Any, index: int, value: object, state: str = "SUCCESS") -> None:

@@ -23,12 +23,11 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from celery import states
-from celery._state import get_current_worker_task
 from celery.backends.asynchronous import AsyncBackendMixin, BaseResultConsumer
 from celery.backends.base import BaseKeyValueStoreBackend
 from celery.canvas import maybe_signature
 from celery.exceptions import ChordError
-from celery.result import GroupResult, allow_join_result
+from celery.result import GroupResult, ResultSet, allow_join_result
 from kombu.utils.encoding import ensure_bytes
 
 from mq9.client.data.wire import MailboxOptions
@@ -189,8 +188,15 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]  # Celery has no
             self.on_after_fork()
             self._wanted, self._new = wanted, set(wanted)
         if timeout == 0:  # Celery would not call `drain_events`
-            for meta in result._iter_meta():  # noqa: SLF001  # for backends
+            for meta in self._stored_states(result):
                 self.on_state_change(meta, None)
+
+    def _stored_states(self, result: Any) -> list[dict[str, Any]]:
+        """Read the state of one task, or those of the ended tasks of a group, without waiting."""
+        if not isinstance(result, ResultSet):
+            return [self.backend.get_task_meta(result.id)]
+        task_ids = {each.id for each in result.results}
+        return [meta for _, meta in self.backend.get_many(task_ids, interval=0, max_iterations=1)]
 
     def _take_stored(self) -> bool:
         """Take the stored result if the only new task has ended, and return whether it has.
@@ -330,7 +336,7 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
         A worker waits for a restarting broker. Other programs fail at once if they never connected.
         """
         return self.results.link.call(
-            function, *arguments, is_patient=get_current_worker_task() is not None
+            function, *arguments, is_patient=self.app.current_worker_task is not None
         )
 
     def on_task_call(self, producer: Any, task_id: str) -> dict[str, Any]:

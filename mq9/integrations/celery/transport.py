@@ -124,7 +124,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
     def queue_delete(
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any
     ) -> int:
-        size = self._size(queue)
+        size = self._link.call(self._router.size, queue) or 0
         if if_empty and size:
             return 0
         self._link.call(self._router.delete, queue)
@@ -140,10 +140,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             for each in self._link.call(self._router.stored_bindings)
         ]
 
-    def _size(self, queue: str) -> int:
-        return self._link.call(self._router.size, queue) or 0
-
-    def _purge(self, queue: str) -> int:
+    def queue_purge(self, queue: str, **_: Any) -> int:
         return self._link.call(self._router.purge, queue)
 
     # --- Publishing -------------------------------------------------------------------------------
@@ -154,17 +151,23 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         msg_id = message["properties"].setdefault(PUBLISH_ID, self._link.client.next_id())
         if not self._link.is_current:  # the parent of this process makes the same ids
             msg_id = message["properties"][PUBLISH_ID] = uuid.uuid4().hex
-        properties = {
-            name: value for name, value in message["properties"].items() if name != PUBLISH_ID
-        }
-        envelope = {
-            **message,
-            "properties": {**properties, "delivery_info": dict(properties["delivery_info"])},
-        }
-        self._inplace_augment_message(envelope, exchange, routing_key)
+        envelope = self._envelope(message, exchange, routing_key)
         payload = encode(envelope)
         if not self._router.try_publish(envelope, payload, msg_id):
             self._link.call(self._router.publish, envelope, payload, msg_id)
+
+    def _envelope(self, message: Envelope, exchange: str, routing_key: str) -> Envelope:
+        """Return the message as it is stored. The original stays as it is, for the next attempt."""
+        body, body_encoding = self.encode_body(message["body"], self.body_encoding)
+        route = {"exchange": exchange, "routing_key": routing_key}
+        properties = {
+            **message["properties"],
+            "delivery_info": {**message["properties"]["delivery_info"], **route},
+            "body_encoding": body_encoding,
+            "delivery_tag": _new_tag(),
+        }
+        del properties[PUBLISH_ID]
+        return {**message, "body": body, "properties": properties}
 
     # --- Consuming --------------------------------------------------------------------------------
 
@@ -213,7 +216,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         delivery = self._link.call(self._reader.get, queue, partial(self._router.mailboxes, queue))
         if delivery is None:
             return None
-        tag = self._next_delivery_tag()
+        tag = _new_tag()
         self._reader.hand_over(delivery, tag, no_ack=no_ack)
         return self._message(delivery.envelope, tag)
 
@@ -228,7 +231,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
     def deliver_stored(self) -> bool:
         """Give one message of a stored queue to its consumer. Returns False if there is none."""
         while self._by_tag and (delivery := self._reader.take()) is not None:
-            consumer, tag = self._consumer_of(delivery.queue), self._next_delivery_tag()
+            consumer, tag = self._consumer_of(delivery.queue), _new_tag()
             self._reader.hand_over(delivery, tag, no_ack=consumer is not None and consumer.no_ack)
             if consumer is None:
                 self._reader.settle(tag, "release")
@@ -241,7 +244,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         live = self._router.live.get(queue)
         if live is None or not live.messages:
             return None
-        envelope, tag = live.messages.popleft(), self._next_delivery_tag()
+        envelope, tag = live.messages.popleft(), _new_tag()
         if not no_ack:
             self._live_unacked[tag] = queue, envelope
         return self._message(envelope, tag)
@@ -410,6 +413,11 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
         except TimeoutError:
             return
         self.wake()
+
+
+def _new_tag() -> str:
+    """Return a delivery tag that no other channel has."""
+    return str(uuid.uuid4())
 
 
 def _enable_worker_steps() -> None:
