@@ -27,9 +27,11 @@ from agents import (
 from mq9.integrations.durable.agent_run import AgentRun, ToolCall
 from mq9.integrations.durable.typed_values import restored
 from mq9.integrations.openai_agents.history import state_of, target_of
+from mq9.integrations.openai_agents.lazy_fields import copy_with_tools, loaded_tools
 from mq9.integrations.openai_agents.models import StepProvider, step_model
 from mq9.integrations.openai_agents.progress import Progress, current_progress
 from mq9.integrations.openai_agents.sandbox import Workspace
+from mq9.integrations.openai_agents.skills import reader_of, replace_script_tool, step_reader
 from mq9.integrations.openai_agents.tools import awaited, step_tool, typed_json
 
 # attributes of tools that can be functions
@@ -64,7 +66,7 @@ class Copies:
 
     def of(self, agent: Agent[Any]) -> Agent[Any]:
         if id(agent) not in self._agents:
-            own = copy.copy(agent)
+            own = copy_with_tools(agent, lambda each: self._with_rules(each, "is_enabled"))
             self._agents[id(agent)] = self._agents[id(own)] = agent, own
             if isinstance(agent.model, Model):
                 own.model = step_model(agent.model, self.run)
@@ -72,7 +74,6 @@ class Copies:
                 self.of(each) if isinstance(each, Agent) else self._of_handoff(each)
                 for each in agent.handoffs
             ]
-            own.tools = [self._with_rules(each, "is_enabled") for each in agent.tools]
             own.input_guardrails = [self._of_guardrail(each) for each in agent.input_guardrails]
             own.output_guardrails = [self._of_guardrail(each) for each in agent.output_guardrails]
             own.get_all_tools = partial(self._tools_of, own)  # type: ignore[method-assign]  # it also has the tools of MCP
@@ -117,7 +118,8 @@ class Copies:
         The SDK runs a clone of a SandboxAgent, to which it adds the tools of the sandbox.
         """
         clone = type(agent).clone(agent, **changes)
-        added = {id(each) for each in clone.tools} - {id(each) for each in agent.tools}
+        added = set(map(id, loaded_tools(clone))) - set(map(id, loaded_tools(agent)))
+        replace_script_tool(agent, self._of_tool)
         clone.get_all_tools = partial(self._tools_of, clone, added=added)  # type: ignore[method-assign]  # a clone loses it
         return clone
 
@@ -132,20 +134,24 @@ class Copies:
         if agent.name != progress.agent.name and not progress.is_nested:
             await self.run.conversation.set_state(state_of(self._start, self.original(agent)))
         progress.agent = agent
+        tools = await type(agent).get_all_tools(agent, run_context)
+        replace_script_tool(agent, self._of_tool)
+        reader = reader_of(agent)
         return [
             self._workspace.tool(each)
             if self._workspace is not None and id(each) in added
-            else self._of_tool(each)
-            for each in await type(agent).get_all_tools(agent, run_context)
+            else self._of_tool(each, is_reader=each is reader)
+            for each in tools
         ]
 
-    def _of_tool(self, tool: Tool) -> Tool:
+    def _of_tool(self, tool: Tool, *, is_reader: bool = False) -> Tool:
         """Return the copy of a tool, which is created only once.
 
         After an approval, the SDK needs the same shell or editor object that asked for it.
         """
         if id(tool) not in self._tools:
-            own = self._with_rules(step_tool(tool, self.run), *_RULES)
+            stepped = step_reader(tool, self.run) if is_reader else step_tool(tool, self.run)
+            own = self._with_rules(stepped, *_RULES)
             if isinstance(own, FunctionTool):
                 own.tool_input_guardrails = [
                     self._of_tool_guardrail(each) for each in own.tool_input_guardrails or ()
@@ -153,7 +159,7 @@ class Copies:
                 own.tool_output_guardrails = [
                     self._of_tool_guardrail(each) for each in own.tool_output_guardrails or ()
                 ]
-            self._tools[id(tool)] = tool, own
+            self._tools[id(tool)] = self._tools[id(own)] = tool, own
         return self._tools[id(tool)][1]
 
     def _with_rules(self, owner: Any, *attributes: str) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from itertools import chain
 from typing import Any, Final
 
 from agents import Agent, Handoff
@@ -57,20 +58,27 @@ def _placeholder(call: Item, call_id: str) -> Item:
     return {"type": f"{call['type']}_output", "call_id": call_id, **_PLACEHOLDERS[call["type"]]}
 
 
-def target_of(hand_off: Agent[Any] | Handoff[Any, Any]) -> Any:
+def target_of(hand_off: Handoff[Any, Any]) -> Any:
     """Return the target agent of a hand-off, or None if `handoff()` has not created it.
 
     This reads a private attribute, because the SDK has no public way to the agent.
     """
-    reference = getattr(hand_off, "_agent_ref", None)
-    return hand_off if isinstance(hand_off, Agent) else reference and reference()
+    reference = hand_off._agent_ref  # noqa: SLF001  # see above
+    return reference and reference()
+
+
+def _targets_of(hand_off: Agent[Any] | Handoff[Any, Any]) -> list[Agent[Any]]:
+    """Return the agents to which an element of `handoffs` is known to lead."""
+    if isinstance(hand_off, Agent):
+        return [hand_off]
+    return list(filter(None, (target_of(hand_off), *hand_off.target_agents)))
 
 
 def reachable(start: Agent[Any]) -> list[Agent[Any]]:
     """This agent, and those behind its hand-offs, the nearest first."""
     found = [start]
     for agent in found:
-        for target in filter(None, map(target_of, agent.handoffs)):
+        for target in chain.from_iterable(map(_targets_of, agent.handoffs)):
             if not any(target is each for each in found):
                 found.append(target)  # the loop visits it too
     return found

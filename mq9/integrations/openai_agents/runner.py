@@ -55,6 +55,7 @@ from mq9.integrations.openai_agents.history import (
     state_of,
     without_prompt,
 )
+from mq9.integrations.openai_agents.lazy_fields import loaded_tools
 from mq9.integrations.openai_agents.progress import Progress, current_progress
 
 _FRAMEWORK: Final = Framework(
@@ -177,7 +178,8 @@ async def _run_agent(
 
 def _obstacle(agent: Agent[Any], options: dict[str, Any]) -> str:
     """Return why this run cannot be durable, or an empty string."""
-    if any(isinstance(tool, ComputerTool) for each in reachable(agent) for tool in each.tools):
+    tools = [tool for each in reachable(agent) for tool in loaded_tools(each)]
+    if any(isinstance(each, ComputerTool) for each in tools):
         return "a ComputerTool cannot be durable, because the next worker has another screen"
     return _SESSION if options.get("session") is not None else ""
 
