@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from langgraph.types import Interrupt
 from pydantic_core import to_jsonable_python
@@ -97,7 +97,7 @@ def may_approve(answer: Any) -> bool:
 
 def schema_of(interrupt: Interrupt) -> dict[str, Any]:
     """Return the `response_schema` as a JSON Schema, which is empty if there is none."""
-    return getattr(interrupt, "response_schema", None) or {}
+    return cast("dict[str, Any] | None", interrupt.response_schema) or {}
 
 
 # --- HumanInTheLoopMiddleware of LangChain --------------------------------------------------------

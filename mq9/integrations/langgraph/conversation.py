@@ -33,6 +33,8 @@ from langgraph.checkpoint.base import (
     empty_checkpoint,
 )
 from langgraph.checkpoint.serde.base import SerializerProtocol
+from langgraph.checkpoint.serde.types import TASKS
+from langgraph.constants import END, START
 from langgraph.pregel import Pregel
 from langgraph.types import StateSnapshot
 
@@ -103,7 +105,7 @@ def _divided(
                     if getattr(each, "id", "") != _PREFACE_ID
                 ]
             )
-        elif not name.endswith(("__pregel_tasks", "__start__", "__end__")):
+        elif not name.endswith((TASKS, START, END)):
             state[name] = encoded
     return lists, state
 

@@ -17,6 +17,7 @@ from typing import Any, Final
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.config import get_config
+from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 
 from mq9.errors import error
@@ -48,9 +49,8 @@ def move_into_threads(graph: Pregel[Any, Any, Any, Any]) -> None:
     """
     for node in graph.nodes.values():
         fields = vars(node.bound)
-        wrappers = [
-            fields.get(name) for name in ("func", "afunc", "_wrap_tool_call", "_awrap_tool_call")
-        ]
+        wrapper, async_wrapper = _tool_wrappers_of(node.bound)
+        wrappers = [fields.get("func"), fields.get("afunc"), wrapper, async_wrapper]
         missing = {
             each.__name__[0] == "a": each.__self__.name
             for each in functions_in(wrappers)
@@ -60,8 +60,15 @@ def move_into_threads(graph: Pregel[Any, Any, Any, Any]) -> None:
         if lacks_async and lacks_sync:
             reason = f"the middleware {lacks_sync} has `async`, and {lacks_async} does not: LangChain cannot combine them"
             raise error("INVALID_REQUEST", reason=reason)
-        if lacks_async or (fields.get("_wrap_tool_call") and not fields.get("_awrap_tool_call")):
+        if lacks_async or (wrapper and not async_wrapper):
             fields["afunc"] = partial(_in_own_thread, fields["func"])
+
+
+def _tool_wrappers_of(node: Any) -> tuple[Any, Any]:
+    """Return the `wrap_tool_call` and `awrap_tool_call` that a `ToolNode` has got."""
+    if not isinstance(node, ToolNode):
+        return None, None
+    return node._wrap_tool_call, node._awrap_tool_call  # noqa: SLF001  # it does not show them
 
 
 def _is_unimplemented(method: Any) -> bool:

@@ -8,6 +8,7 @@ from contextlib import aclosing, suppress
 from typing import Any, Final, cast
 
 from agents import Agent, Model, ModelBehaviorError, ModelProvider, ModelResponse, Usage
+from agents.models.fake_id import FAKE_RESPONSES_ID
 from agents.usage import deserialize_usage
 from openai.types.responses import (
     Response,
@@ -265,7 +266,7 @@ class _AgentModel(Model):
         content = ResponseOutputText(type="output_text", text=text, annotations=[])
         # The id is the one that the SDK removes before it sends the item to OpenAI.
         message = ResponseOutputMessage(
-            id="__fake_id__",
+            id=FAKE_RESPONSES_ID,
             type="message",
             role="assistant",
             status="completed",

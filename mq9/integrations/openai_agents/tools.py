@@ -25,9 +25,11 @@ from agents import (
     ShellResult,
     ShellTool,
     Tool,
+    ToolOriginType,
     function_tool,
 )
 from agents.tool import (
+    get_function_tool_origin,
     invoke_function_tool,
     resolve_function_tool_failure_error_function,
     set_function_tool_failure_error_function,
@@ -120,8 +122,9 @@ def _function_tool(tool: FunctionTool, run: AgentRun) -> FunctionTool:
     are stored too.
     """
     inner, outer = copy.copy(tool), copy.copy(tool)
+    origin = get_function_tool_origin(tool)
     # of `as_tool`: the calls of its agent are steps
-    is_agent = getattr(tool, "_is_agent_tool", False)
+    is_agent = origin is not None and origin.type is ToolOriginType.AGENT_AS_TOOL
     is_step = not (run.has_steps(tool.name) or hasattr(tool, _SUBTASK) or is_agent)
     set_function_tool_failure_error_function(inner, partial(_error_text, tool, is_step=is_step))
 
