@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import lzma
+import os
 import re
 import struct
 import sys
@@ -17,6 +18,7 @@ from broker_node.storage.format import FORMAT_VERSION
 from broker_node.storage.interface import TABLE_COUNT
 from mq9.common.config.features import FEATURE_LEVEL
 from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
+from tests.support.server import ROOT
 
 FIXTURES = Path(__file__).parent / "fixtures"
 CURRENT = f"v{FORMAT_VERSION}-{TABLE_COUNT}-{FEATURE_LEVEL}"
@@ -67,3 +69,10 @@ def pack(name: str, directory: Path, *folders: str) -> None:
             entry = tarfile.TarInfo(str(path.relative_to(directory)))
             entry.size, entry.mode = len(content), 0o600
             archive.addfile(entry, io.BytesIO(content))
+
+
+def check_no_path(name: str, directory: Path) -> None:
+    """Fail if a fixture that was written in `directory` contains a path of this machine."""
+    content = lzma.decompress((FIXTURES / f"{name}.tar.xz").read_bytes())
+    paths = [path for path in (ROOT, directory, sys.prefix) if os.fsencode(path) in content]
+    assert not paths, f"{name} contains {paths}"
