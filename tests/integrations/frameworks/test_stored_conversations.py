@@ -64,8 +64,9 @@ async def test_conversation_continues_after_its_approval(
         "address": framework.replace("_", "."),
         "helper": "helper",
         "models": models.url,
+        "connect": recording.credentials,
     }
-    async with mq9.connect(recording.url) as client:
+    async with mq9.connect(recording.url, **recording.credentials) as client:
         stage = AgentUnderTest(client, models, templates(framework), order)
         stage.start()
         try:
