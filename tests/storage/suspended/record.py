@@ -1,14 +1,16 @@
-"""Writes the fixtures of a release: suspended tasks, also in a tenant, and conversations.
+"""Writes the fixtures of a release: suspended tasks of each client and adapter, also in a tenant.
 
 Run it in a checkout of that release, whose broker and clients it uses: python -m tests.storage.suspended.record
 A fixture has the data directory, and `notes.json` with the ids and with what the workers have done.
+
+Each attempt stores the host name of its worker. To keep yours out of the fixtures, run the command in
+`unshare --map-root-user --uts`, after `hostname localhost`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-import lzma
 import os
 import subprocess
 import sys
@@ -21,11 +23,14 @@ from typing import Any, Final
 
 import broker_node
 import mq9
+from sdk.conformance.sdks import LANGUAGES, driver_command
+from sdk.conformance.suspending import Scene
 from tests.cli.conftest import environment
 from tests.integrations.frameworks.conftest import AgentUnderTest, Kill, _kill, _start_node
 from tests.integrations.frameworks.model_server import ModelServer, plan
+from tests.integrations.recorded.stored_agents import WORKERS
 from tests.meta.cluster import until
-from tests.storage.stored_directories import FIXTURES, pack
+from tests.storage.stored_directories import check_no_path, pack
 from tests.storage.suspended.branches import LAST_OLD_STEPS, OLD_SIGNALS, BranchingShop
 from tests.storage.suspended.forms import FORMS, FormShop
 from tests.storage.suspended.programs import Shop
@@ -62,7 +67,8 @@ PROGRAMS: Final = {
     "working": ("interrupted", "interrupted_nested", "interrupted_restart"),
 }
 TIMEOUT_S: Final = 120
-KINDS: Final = ("tasks", "tenant-tasks", "branches", "tenant-branches", "forms", "conversations")
+ALSO_IN_A_TENANT: Final = ("tasks", "branches", "conversations", "recorded", "clients")
+KINDS: Final = ("forms", *ALSO_IN_A_TENANT, *(f"tenant-{kind}" for kind in ALSO_IN_A_TENANT))
 
 
 async def until_state(task: mq9.Task, expected: str) -> None:
@@ -186,7 +192,9 @@ async def converse(stage: AgentUnderTest) -> Notes:
     return {"session": str(session), "task": second.id, "request": stage.models.requests[-1]}
 
 
-async def suspend_conversations(url: str, client: mq9.Client, workers: AsyncExitStack) -> Notes:
+async def suspend_conversations(
+    url: str, connect: dict[str, Any], client: mq9.Client, workers: AsyncExitStack
+) -> Notes:
     notes, models = {}, workers.enter_context(ModelServer())
     for framework in FRAMEWORKS:
         address = await client.mailbox_create(framework.replace("_", "."))
@@ -195,7 +203,7 @@ async def suspend_conversations(url: str, client: mq9.Client, workers: AsyncExit
             "address": address,
             "helper": "helper",
             "models": models.url,
-            "connect": {},
+            "connect": connect,
         }
         stage = AgentUnderTest(client, models, partial(start_worker, framework), order)
         workers.callback(stage.kill)
@@ -203,16 +211,46 @@ async def suspend_conversations(url: str, client: mq9.Client, workers: AsyncExit
     return notes
 
 
+async def suspend_recorded_agents(
+    url: str, connect: dict[str, Any], client: mq9.Client, workers: AsyncExitStack
+) -> Notes:
+    """Each task has used a tool, and waits for the approval of another one."""
+    notes, models = {}, workers.enter_context(ModelServer())
+    prompt = plan([("search", "first")], [("send", "mail")])
+    for language, working in WORKERS.items():
+        await client.mailbox_create(language)
+        notes[language] = {}
+        async with working(url, connect, models):
+            for answer, is_streamed in (("yes", True), ("no", False)):
+                task = await client.submit(language, {"prompt": prompt, "stream": is_streamed})
+                await until_state(task, "answer")
+                notes[language][answer] = {"task": task.id, "request": models.requests[-1]}
+    return notes
+
+
+async def suspend_clients(
+    url: str, connect: dict[str, Any], client: mq9.Client, _workers: AsyncExitStack
+) -> Notes:
+    notes = {}
+    for language in LANGUAGES:
+        scene = Scene(client, language)
+        async with scene.working(driver_command(language), url, **connect) as worker:
+            notes[language] = {"tasks": await scene.suspend_tasks(worker), "steps": scene.steps}
+    return notes
+
+
 async def record(kind: str, directory: Path) -> None:
     name = f"{mq9.__version__}-{kind}"
     server = ServerProcess(directory, **settings(name, directory)).start()
-    fill: Callable[..., Awaitable[Notes]] = suspend_tasks
-    if kind == "conversations":
-        fill = partial(suspend_conversations, server.url)
-    elif kind == "forms":
-        fill = suspend_forms
-    elif kind.endswith("branches"):
-        fill = suspend_all_branches
+    fills: dict[str, Callable[..., Awaitable[Notes]]] = {
+        "tasks": suspend_tasks,
+        "branches": suspend_all_branches,
+        "forms": suspend_forms,
+        "conversations": partial(suspend_conversations, server.url, credentials(name)),
+        "recorded": partial(suspend_recorded_agents, server.url, credentials(name)),
+        "clients": partial(suspend_clients, server.url, credentials(name)),
+    }
+    fill = fills[kind.removeprefix("tenant-")]
     async with mq9.connect(server.url, **credentials(name)) as client, AsyncExitStack() as workers:
         try:
             notes = await fill(client, workers)
@@ -225,10 +263,7 @@ async def record(kind: str, directory: Path) -> None:
     (directory / NOTES).write_text(json.dumps(notes, indent=1))
     (server.data_dir / "access.path").unlink(missing_ok=True)  # a path of this machine
     pack(name, directory, "data", NOTES.parent.name)
-    content = lzma.decompress((FIXTURES / f"{name}.tar.xz").read_bytes())
-    assert not [path for path in (ROOT, directory, sys.prefix) if os.fsencode(path) in content], (
-        "it contains a path"
-    )
+    check_no_path(name, directory)
 
 
 def main() -> None:
