@@ -8,6 +8,7 @@ agent, so this class wraps the objects of the run.
 from __future__ import annotations
 
 import copy
+import inspect
 import json
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
@@ -36,7 +37,7 @@ from pydantic_ai.durable_exec import (
     durable_unit_scope,
 )
 from pydantic_ai.durable_exec._capability_operation import collect_capability_operations
-from pydantic_ai.durable_exec._toolset import record_tool_call_result, run_args_validator
+from pydantic_ai.durable_exec._toolset import record_tool_call_result
 from pydantic_ai.external_events import _IN_PROCESS_WAITER, ExternalEventError, ExternalEventWaiter
 from pydantic_ai.messages import ToolCallPart, ToolReturn
 from pydantic_ai.models import Model, ModelRequestContext
@@ -122,7 +123,7 @@ class Durability(BaseDurabilityCapability[Any]):
         codec=JSON_CODEC,
         serialization_failure=TaskFailed,
         accepts_cancellation_token=True,
-        _suspends_by_ending_run=True,
+        keeps_tasks_across_waits=False,
     )
 
     def __init__(self, *added: Any) -> None:
@@ -360,11 +361,14 @@ class StepToolset(WrapperToolset[Any]):
         }
 
     async def _validate(self, tool: ToolsetTool[Any], ctx: RunContext[Any], /, **args: Any) -> None:
+        async def body(own: RunContext[Any]) -> None:
+            assert tool.args_validator_func is not None
+            if inspect.isawaitable(result := tool.args_validator_func(own, **args)):
+                await result
+
         key = f"{ctx.run_step} {ctx.tool_call_id} {ctx.tool_call_approved}"
         step = partial(_run().call_other, f"validate {tool.tool_def.name}", key=key)
-        await self.durability.run_unit(
-            ctx, tool.tool_def.capability_id, partial(run_args_validator, tool, args), step
-        )
+        await self.durability.run_unit(ctx, tool.tool_def.capability_id, body, step)
 
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
