@@ -38,6 +38,11 @@ from mq9.integrations.openai_agents.tools import awaited, step_tool, typed_json
 _RULES: Final = ("needs_approval", "on_approval", "on_approval_request")
 
 
+def as_config(config: RunConfig | dict[str, Any] | None) -> RunConfig:
+    """Return the option `run_config`, which can also be a dictionary, as an object."""
+    return config if isinstance(config, RunConfig) else RunConfig(**config or {})
+
+
 class Copies:
     """Creates and caches the durable copies of one run's agents, beginning with `start`.
 
@@ -93,7 +98,7 @@ class Copies:
         return first
 
     def of_config(self, config: RunConfig | dict[str, Any] | None) -> RunConfig:
-        config = config if isinstance(config, RunConfig) else RunConfig(**config or {})
+        config = as_config(config)
         if self.has_config(config):
             return config
         if (

@@ -7,7 +7,8 @@ from typing import Any
 
 import agents
 import pytest
-from agents import Agent, GuardrailFunctionOutput, Runner, function_tool
+from agents import Agent, GuardrailFunctionOutput, RunConfig, Runner, function_tool
+from agents.run_input_queue import RunInputQueue
 from openai import APIError
 
 import mq9
@@ -131,3 +132,9 @@ async def test_next_attempt_waits_for_retry_after(chat: Chat) -> None:
 def test_session_of_the_sdk_is_refused_at_the_start() -> None:
     with pytest.raises(mq9.RequestError, match="session of the SDK"):
         agent_worker(Agent("support"), session=object())
+
+
+@pytest.mark.parametrize("config", [RunConfig, dict])
+def test_input_queue_is_refused_at_the_start(config: type) -> None:
+    with pytest.raises(mq9.RequestError, match="`input_queue`"):
+        agent_worker(Agent("support"), run_config=config(input_queue=RunInputQueue()))
