@@ -117,9 +117,15 @@ check-changed: lint types $(DEV_SLOW) ## run lint and type checks, and the tests
 stalls: $(DEV_SLOW) ## run the fast and slow tests while their event loops and new threads stall at random; SEED=7 repeats a run
 	$(PYTEST) $(PARALLEL) $(STALLED) $(ARGS)
 
-newest: ## check the adapters with the newest frameworks that the extras permit, in a new .venv-newest
+NEWEST := PART=adapters VENV=.venv-newest EXTRA=dev-frameworks CONSTRAINTS=
+# The extras hold these back, and with them the packages that need them.
+HELD_BACK := celery langchain langchain-core langchain-openai langgraph langgraph-prebuilt openai-agents pydantic-ai-slim
+
+newest: ## check the adapters with the latest frameworks, also beyond what the extras permit, in a new .venv-newest
 	rm -rf .venv-newest
-	$(MAKE) check PART=adapters VENV=.venv-newest EXTRA=dev-frameworks CONSTRAINTS=
+	$(MAKE) .venv-newest/.installed-dev-frameworks $(NEWEST)
+	.venv-newest/bin/python -m pip install --quiet --upgrade $(HELD_BACK)
+	MQ9_UNTESTED_FRAMEWORKS=1 $(MAKE) check $(NEWEST)
 
 # The rules for the source apply to all parts.
 lint: $(DEV) ## check formatting and the rules for the source

@@ -1,57 +1,58 @@
-"""Stops the import of an adapter whose framework has an unsuitable version.
+"""Stops the import of an adapter whose framework is not the release that it is tested with.
 
-The adapters also use some private names.
+The adapters override and read private names. If another release renames one, it can run without an
+error while its calls are no longer recorded. The extra alone does not prevent that, because any
+later `pip install` can replace the framework.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.metadata import PackageNotFoundError, version
-from itertools import takewhile
 from typing import Final
 
-OLDEST: Final = {
-    "langchain-core": "1.8",
-    "langgraph": "1.2.22",
-    "openai-agents": "0.28",
-    "pydantic-ai-slim": "2.82",
+# The extras in pyproject.toml have the same versions.
+TESTED: Final = {
+    "langchain-core": "1.9.10",
+    "langgraph": "1.3.7",
+    "langgraph-prebuilt": "1.2.0",
+    "openai-agents": "0.32.0",
+    "pydantic-ai-slim": "2.86.0",
 }
+_ALLOW_UNTESTED: Final = "MQ9_UNTESTED_FRAMEWORKS"
 
 
 @contextmanager
 def importing(*packages: str) -> Iterator[None]:
-    """Guard the imports of an adapter. Raises ImportError for an unsuitable package version."""
-    installed = {name: found for name in packages if (found := _installed(name))}
-    for name, found in installed.items():
-        oldest = _numbers_in(OLDEST[name])
-        if not oldest <= _numbers_in(found) < [oldest[0] + 1]:
-            raise ImportError(
-                f"this adapter of mq9 needs {name}>={OLDEST[name]},<{oldest[0] + 1}, and {found} is installed"
-            )
+    """Guard the imports of an adapter. Raises ImportError for an untested version of a package."""
+    untested = [f"{name} {found}" for name in packages if (found := _untested_version(name))]
+    if not untested:
+        yield
+        return
+    installed = ", ".join(untested)
+    repair = "pip install " + " ".join(f"{name}=={TESTED[name]}" for name in packages)
+    if os.environ.get(_ALLOW_UNTESTED) != "1":
+        raise ImportError(
+            f"this adapter of mq9 is not tested with {installed}, so a replay could repeat calls. "
+            f"Run `{repair}`, or accept the risk with {_ALLOW_UNTESTED}=1"
+        )
     try:
         yield
     except (ImportError, AttributeError, TypeError) as failure:
-        if len(installed) < len(packages):
-            raise
-        present, working = (
-            ", ".join(f"{name} {each[name]}" for name in packages) for each in (installed, OLDEST)
-        )
         raise ImportError(
-            f"this adapter of mq9 cannot use {present}: {failure}. It works with {working}"
+            f"this adapter of mq9 cannot use {installed}: {failure}. Run `{repair}`"
         ) from failure
 
 
-def _installed(name: str) -> str:
-    """Return the installed version of a package, or an empty string if it has no metadata.
+def _untested_version(package: str) -> str | None:
+    """Return the installed version of a package, unless it is the tested one or unknown.
 
     A bundled program has no metadata, even for the packages that it contains.
     """
     try:
-        return version(name)
+        found = version(package)
     except PackageNotFoundError:
-        return ""
-
-
-def _numbers_in(text: str) -> list[int]:
-    return [int(each) for each in takewhile(str.isdecimal, text.split("."))]
+        return None
+    return None if found == TESTED[package] else found

@@ -6,7 +6,7 @@ docs/connect/langgraph.md is the manual.
 from mq9.integrations.durable.budget import Budget
 from mq9.integrations.durable.versions import importing
 
-with importing("langgraph", "langchain-core"):
+with importing("langgraph", "langgraph-prebuilt", "langchain-core"):
     from mq9.integrations.langgraph.checkpoints import TaskSaver
     from mq9.integrations.langgraph.conversation import MESSAGES
     from mq9.integrations.langgraph.tools import agent_tool
