@@ -8,6 +8,7 @@ registered before its first import, so pyproject.toml loads this plugin first.
 import pytest
 
 pytest.register_assert_rewrite(
+    "sdk.conformance.suspending",
     "tests.access.ways",
     "tests.base.both_loops",
     "tests.cli.cluster_up",
@@ -41,6 +42,7 @@ pytest.register_assert_rewrite(
     "tests.protocols.kafka.clusters",
     "tests.protocols.kafka.differential.recordings",
     "tests.protocols.mqtt.clusters",
+    "tests.storage.configured_data",
     "tests.storage.release_data",
     "tests.storage.scripted_commit",
 )

@@ -40,6 +40,7 @@ CASES_MAX: Final = {
     "sdk/conformance/test_four_ways.py": 4,
     "sdk/conformance/test_scripted_workers.py::test_late_end_of_a_stopped_function": 2,
     "sdk/conformance/test_sigterm.py": 2,
+    "sdk/conformance/test_stored_tasks.py": 3,
     "tests/client/test_loop_exits.py": 8,
     "tests/docs/test_integration_pages.py::test_frameworks_and_a2a": 1,
     "tests/features/federation/test_agents.py": 2,
