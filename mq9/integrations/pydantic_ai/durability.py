@@ -247,6 +247,9 @@ class Durability(BaseDurabilityCapability[Any]):
         with durable_unit_scope(), self._tool_run_context_scope(ctx) as own:
             # parallel tools must not count each other's subagents
             own.usage = copy.deepcopy(before)
+            if own.tool_manager is not None and own.tool_manager.ctx is not None:
+                # The step also records the usage of the tools that it calls itself.
+                own.tool_manager.ctx.usage = own.usage
             controls = Controls(ctx, own)
             recorded = await record_tool_call_result(body(own))
             outcome = outcome_of(recorded, is_inside_step=is_inside_step) | controls.recorded
@@ -307,17 +310,27 @@ async def _keeping_state(
 ) -> Outcome:
     """Run `function` in `step`, and store or replay its changes to the capability `owner`."""
     state = _state_of(ctx, owner)
-    log, has_run = ContextLog(state, state.get("")), False
+    return await _keeping_changes("capability", ContextLog(state, state.get("")), step, function)
+
+
+async def _keeping_changes(
+    field: str,
+    log: ContextLog,
+    step: Callable[[Any], Awaitable[Any]],
+    function: Callable[[], Awaitable[Any]],
+) -> Outcome:
+    """Run `function` in `step`, whose outcome keeps in `field` the changes that `log` sees."""
+    has_run = False
 
     async def with_changes() -> Any:
         nonlocal has_run
         has_run = True
         with log.recording() as take_changes:
             outcome, changes = await function(), take_changes()
-        return outcome | {"capability": changes} if changes else outcome
+        return outcome | {field: changes} if changes else outcome
 
     outcome = dict(await step(with_changes))
-    if (changes := outcome.pop("capability", None)) and not has_run:
+    if (changes := outcome.pop(field, None)) and not has_run:
         log.apply(changes)
     return outcome
 
@@ -368,6 +381,8 @@ class StepToolset(WrapperToolset[Any]):
 
         key = f"{ctx.run_step} {ctx.tool_call_id} {ctx.tool_call_approved}"
         step = partial(_run().call_other, f"validate {tool.tool_def.name}", key=key)
+        # A validator can change an argument in place, for example to cap an amount.
+        step = partial(_keeping_changes, "arguments", ContextLog(args, _run()), step)
         await self.durability.run_unit(ctx, tool.tool_def.capability_id, body, step)
 
     async def call_tool(
