@@ -24,6 +24,7 @@ from agents import (
     ToolGuardrailFunctionOutput,
 )
 
+from mq9 import TaskFailed
 from mq9.integrations.durable.agent_run import AgentRun, ToolCall
 from mq9.integrations.durable.typed_values import restored
 from mq9.integrations.openai_agents.history import state_of, target_of
@@ -36,6 +37,9 @@ from mq9.integrations.openai_agents.tools import awaited, step_tool, typed_json
 
 # attributes of tools that can be functions
 _RULES: Final = ("needs_approval", "on_approval", "on_approval_request")
+INPUT_QUEUE: Final = (
+    "a replay would lack the messages of an `input_queue`: submit them with `session` and `context`"
+)
 
 
 def as_config(config: RunConfig | dict[str, Any] | None) -> RunConfig:
@@ -99,6 +103,8 @@ class Copies:
 
     def of_config(self, config: RunConfig | dict[str, Any] | None) -> RunConfig:
         config = as_config(config)
+        if config.input_queue is not None:
+            raise TaskFailed(INPUT_QUEUE)
         if self.has_config(config):
             return config
         if (

@@ -47,7 +47,7 @@ from mq9.integrations.durable.agent_run import (
 )
 from mq9.integrations.durable.context_log import WorkerContext
 from mq9.integrations.durable.streamed_run import OnEvent, StreamedRun
-from mq9.integrations.openai_agents.copies import Copies, as_config
+from mq9.integrations.openai_agents.copies import INPUT_QUEUE, Copies, as_config
 from mq9.integrations.openai_agents.history import (
     active_agent,
     reachable,
@@ -66,9 +66,6 @@ _FRAMEWORK: Final = Framework(
     stop=AgentsException,
 )
 _SESSION: Final = "a session of the SDK would get each message again in each run: submit with `session` and `context`"
-_INPUT_QUEUE: Final = (
-    "a replay would lack the messages of an `input_queue`: submit them with `session` and `context`"
-)
 _HISTORY_OPTIONS: Final = ("conversation_id", "previous_response_id")
 _copies: Final[ContextVar[Copies | None]] = ContextVar("copies", default=None)
 
@@ -185,7 +182,7 @@ def _obstacle(agent: Agent[Any], options: dict[str, Any]) -> str:
     if any(isinstance(each, ComputerTool) for each in tools):
         return "a ComputerTool cannot be durable, because the next worker has another screen"
     if as_config(options.get("run_config")).input_queue is not None:
-        return _INPUT_QUEUE
+        return INPUT_QUEUE
     return _SESSION if options.get("session") is not None else ""
 
 

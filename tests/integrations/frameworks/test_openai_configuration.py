@@ -7,7 +7,18 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from agents import Agent, Handoff, RunConfig, RunContextWrapper, Skill, function_tool, handoff, lazy
+from agents import (
+    Agent,
+    Handoff,
+    RunConfig,
+    RunContextWrapper,
+    Runner,
+    Skill,
+    function_tool,
+    handoff,
+    lazy,
+)
+from agents.run_input_queue import RunInputQueue
 from agents.sandbox import LocalSnapshotSpec, SandboxAgent, SandboxRunConfig
 from agents.sandbox.capabilities import Shell
 from agents.sandbox.sandboxes.unix_local import UnixLocalSandboxClient
@@ -149,3 +160,19 @@ def test_next_turn_begins_with_a_declared_target() -> None:
     clerk = Agent("clerk")
     triage = leading_to(clerk, "declared")
     assert active_agent(triage, state_of(triage, clerk)) is clerk
+
+
+@pytest.mark.parametrize("route", ["as_tool", "runner"])
+async def test_input_queue_of_a_subagent_fails_the_task(route: str) -> None:
+    model, config = Model(), RunConfig(input_queue=RunInputQueue())
+    clerk = Agent("clerk", model=model)
+
+    @function_tool(name_override="clerk")
+    async def start_clerk(input: str) -> str:  # noqa: A002  # as with `as_tool`
+        return (await Runner.run(clerk, input, run_config=config)).final_output
+
+    tool = clerk.as_tool("clerk", "", run_config=config) if route == "as_tool" else start_clerk
+    triage = Agent("triage", model=Model(call("clerk", '{"input": "go"}')), tools=[tool])
+    outcome = await simulate(agent_worker(triage), "go")
+    assert (outcome.state, model.inputs) == ("failed", [])
+    assert "`input_queue`" in outcome.reason
