@@ -100,7 +100,10 @@ NEED_NO_BOUND = {
     ("openai_agents", "_call"),
     ("openai_agents", "_output"),
     ("langgraph", "_ParentNotifierMiddleware"),  # of deepagents; a new name only holds text back
-    ("recorded", "_mq9_unwrapped"),  # our own mark
+    # The rest is ours, on other objects than `self`.
+    ("durable", "_renewable"),
+    *(("langgraph", name) for name in ("_answers", "_apply", "_note", "_notes", "_steps")),
+    *(("recorded", name) for name in ("_begin_journal", "_mq9_unwrapped", "_steps")),
 }
 
 
