@@ -15,7 +15,7 @@ import pytest
 from mq9.cli.common.secrets import split_secrets
 from mq9.common.config.settings import ENV_PREFIX
 from tests.cli.forked import run
-from tests.support.server import AGENT_KEY, OF_MAKE_NEWEST, ServerProcess
+from tests.support.server import AGENT_KEY, ALLOW_UNTESTED, ServerProcess
 
 ROOT = Path(__file__).parents[2]
 COMMAND = [sys.executable, "-m", "mq9.cli"]
@@ -29,7 +29,7 @@ def environment(**values: str) -> dict[str, str]:
     env = {
         name: value
         for name, value in os.environ.items()
-        if not name.startswith((ENV_PREFIX, "NATS_")) or name == OF_MAKE_NEWEST
+        if not name.startswith((ENV_PREFIX, "NATS_")) or name == ALLOW_UNTESTED
     }
     own = {
         "PYTHONPATH": str(ROOT),

@@ -26,7 +26,7 @@ from tests.support.process import START_TIMEOUT_S, Process, StartError, watched_
 from tests.support.raw import RawClient
 
 ROOT = Path(__file__).parents[2]
-OF_MAKE_NEWEST = "MQ9_UNTESTED_FRAMEWORKS"  # the agents that tests start need it too
+ALLOW_UNTESTED = "MQ9_UNTESTED_FRAMEWORKS"  # of `make newest`; the agents of tests need it too
 HOST = "127.0.0.1"
 AGENT_KEY = "the key of all agents in tests"  # so that no test needs the key of the developer
 
@@ -102,7 +102,7 @@ def environment(values: dict[str, object]) -> dict[str, str]:
     env = {
         name: value
         for name, value in os.environ.items()
-        if not name.startswith((settings.ENV_PREFIX, "NATS_")) or name == OF_MAKE_NEWEST
+        if not name.startswith((settings.ENV_PREFIX, "NATS_")) or name == ALLOW_UNTESTED
     }
     env["PYTHONUNBUFFERED"] = "1"
     env["PYTHONPATH"] = os.pathsep.join(filter(None, (str(ROOT), env.get("PYTHONPATH", ""))))

@@ -38,7 +38,7 @@ from mq9.integrations.openai_agents.tools import awaited, step_tool, typed_json
 # attributes of tools that can be functions
 _RULES: Final = ("needs_approval", "on_approval", "on_approval_request")
 INPUT_QUEUE: Final = (
-    "a replay would lack the messages of an `input_queue`: submit them with `session` and `context`"
+    "a replay would lack the messages of an `input_queue`: pass them as input, or as turns"
 )
 
 

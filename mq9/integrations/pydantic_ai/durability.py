@@ -8,11 +8,10 @@ agent, so this class wraps the objects of the run.
 from __future__ import annotations
 
 import copy
-import inspect
 import json
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from itertools import count
 from types import SimpleNamespace
@@ -60,6 +59,7 @@ from mq9.integrations.durable.context_log import ContextLog
 from mq9.integrations.durable.typed_values import class_in, restored
 from mq9.integrations.pydantic_ai.controls import Controls, apply_controls
 from mq9.integrations.pydantic_ai.models import StepModel, with_steps
+from mq9.integrations.pydantic_ai.validators import Validator, changes_arguments, validate
 
 SUBTASK: Final = "mq9_subtask"  # in the metadata of a tool
 APPROVED: Final = "approved"  # the variant of the step of a tool after its approval
@@ -248,7 +248,8 @@ class Durability(BaseDurabilityCapability[Any]):
             # parallel tools must not count each other's subagents
             own.usage = copy.deepcopy(before)
             if own.tool_manager is not None and own.tool_manager.ctx is not None:
-                # The step also records the usage of the tools that it calls itself.
+                # This counts the tools that the step calls itself. The scope has copied the manager
+                # and its context, so other steps keep theirs.
                 own.tool_manager.ctx.usage = own.usage
             controls = Controls(ctx, own)
             recorded = await record_tool_call_result(body(own))
@@ -310,27 +311,17 @@ async def _keeping_state(
 ) -> Outcome:
     """Run `function` in `step`, and store or replay its changes to the capability `owner`."""
     state = _state_of(ctx, owner)
-    return await _keeping_changes("capability", ContextLog(state, state.get("")), step, function)
-
-
-async def _keeping_changes(
-    field: str,
-    log: ContextLog,
-    step: Callable[[Any], Awaitable[Any]],
-    function: Callable[[], Awaitable[Any]],
-) -> Outcome:
-    """Run `function` in `step`, whose outcome keeps in `field` the changes that `log` sees."""
-    has_run = False
+    log, has_run = ContextLog(state, state.get("")), False
 
     async def with_changes() -> Any:
         nonlocal has_run
         has_run = True
         with log.recording() as take_changes:
             outcome, changes = await function(), take_changes()
-        return outcome | {field: changes} if changes else outcome
+        return outcome | {"capability": changes} if changes else outcome
 
     outcome = dict(await step(with_changes))
-    if (changes := outcome.pop(field, None)) and not has_run:
+    if (changes := outcome.pop("capability", None)) and not has_run:
         log.apply(changes)
     return outcome
 
@@ -356,9 +347,15 @@ def _state_of(ctx: RunContext[Any], owner: str | None) -> dict[str, Any]:
 
 @dataclass
 class StepToolset(WrapperToolset[Any]):
-    """Each call of a tool, and each call of its `args_validator`, is a step."""
+    """Each call of a tool, and each call of its `args_validator`, is a step.
+
+    A validator can change an argument in place, for example to cap an amount. A replay skips it, so
+    such a validator runs again if its tool does.
+    """
 
     durability: Durability
+    # by the key of a call: a skipped validator that has changed the arguments in an earlier run
+    _skipped: dict[str, Validator] = field(default_factory=dict)
 
     def visit_and_replace(
         self, visitor: Callable[[AbstractToolset[Any]], AbstractToolset[Any]]
@@ -374,16 +371,18 @@ class StepToolset(WrapperToolset[Any]):
         }
 
     async def _validate(self, tool: ToolsetTool[Any], ctx: RunContext[Any], /, **args: Any) -> None:
-        async def body(own: RunContext[Any]) -> None:
-            assert tool.args_validator_func is not None
-            if inspect.isawaitable(result := tool.args_validator_func(own, **args)):
-                await result
+        validator, key, has_run = tool.args_validator_func, _key_of_call(ctx), False
+        assert validator is not None
 
-        key = f"{ctx.run_step} {ctx.tool_call_id} {ctx.tool_call_approved}"
+        async def body(own: RunContext[Any]) -> bool:
+            nonlocal has_run
+            has_run = True
+            return await changes_arguments(validator, own, args)
+
         step = partial(_run().call_other, f"validate {tool.tool_def.name}", key=key)
-        # A validator can change an argument in place, for example to cap an amount.
-        step = partial(_keeping_changes, "arguments", ContextLog(args, _run()), step)
-        await self.durability.run_unit(ctx, tool.tool_def.capability_id, body, step)
+        has_changed = await self.durability.run_unit(ctx, tool.tool_def.capability_id, body, step)
+        if has_changed and not has_run:
+            self._skipped[key] = validator
 
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
@@ -399,6 +398,8 @@ class StepToolset(WrapperToolset[Any]):
         )
 
         async def body(own: RunContext[Any]) -> Any:
+            if validator := self._skipped.pop(_key_of_call(ctx), None):
+                await validate(validator, own, tool_args)
             return await self.wrapped.call_tool(name, tool_args, own, tool)
 
         async def step(function: Any) -> Any:
@@ -416,6 +417,10 @@ class StepToolset(WrapperToolset[Any]):
             return await self.durability.run_unit(ctx, definition.capability_id, body, step)
         except Refused:
             return REFUSAL
+
+
+def _key_of_call(ctx: RunContext[Any]) -> str:
+    return f"{ctx.run_step} {ctx.tool_call_id} {ctx.tool_call_approved}"
 
 
 def with_tool_steps(leaf: AbstractToolset[Any]) -> AbstractToolset[Any]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, HttpUrl
 from pydantic_ai import Agent, RunContext, Tool
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
@@ -18,8 +18,10 @@ from tests.integrations.frameworks.replay import twice
 pytestmark = pytest.mark.anyio
 
 
-class Refund(BaseModel):
+class Refund(BaseModel, extra="allow"):
     amount: int
+    receipt: HttpUrl | None = None
+    reason: str | None = None
 
 
 def calling(tool: str, **arguments: Any) -> FunctionModel:
@@ -35,6 +37,7 @@ def calling(tool: str, **arguments: Any) -> FunctionModel:
 
 def cap(_: RunContext[Any], refund: Refund, notes: list[str]) -> None:
     refund.amount = min(refund.amount, 100)
+    refund.receipt, refund.fee = HttpUrl("https://shop.example/7"), 0
     notes.append("capped")
 
 
@@ -44,13 +47,13 @@ async def cap_later(ctx: RunContext[Any], refund: Refund, notes: list[str]) -> N
 
 @pytest.mark.parametrize("validator", [cap, cap_later])
 @pytest.mark.parametrize("requires_approval", [False, True])
-async def test_retried_tool_gets_the_arguments_that_its_validator_has_changed(
+async def test_retried_tool_gets_validated_arguments(
     validator: Any, requires_approval: bool
 ) -> None:
     received = []
 
     def pay(refund: Refund, notes: list[str]) -> str:
-        received.append((refund.amount, notes))
+        received.append((refund.model_dump(mode="json", exclude_unset=True), notes))
         if len(received) == 1:
             raise mq9.RetryLater(0)
         return "paid"
@@ -59,7 +62,34 @@ async def test_retried_tool_gets_the_arguments_that_its_validator_has_changed(
     agent = Agent(calling("pay", refund={"amount": 900}, notes=[]), tools=[tool])
     outcome = await simulate(agent_worker(agent, stream=False), "go", answers=lambda _: True)
     assert outcome.state == "completed", outcome.reason
-    assert received == [(100, ["capped"])] * 2
+    changed = {"amount": 100, "receipt": "https://shop.example/7", "fee": 0}
+    assert received == [(changed, ["capped"])] * 2
+
+
+@pytest.mark.parametrize(("amount", "validations"), [(900, 2), (50, 1)])
+async def test_validator_runs_again_only_for_changed_arguments(
+    amount: int, validations: int
+) -> None:
+    seen, failures = [], [mq9.RetryLater(0)]
+
+    def limit(_: RunContext[Any], refund: Refund) -> None:
+        seen.append(refund.amount)
+        refund.amount = min(refund.amount, 100)
+
+    def pay(refund: Refund) -> str:
+        if failures:
+            raise failures.pop()
+        return f"paid {refund.amount}"
+
+    agent = Agent(
+        calling("pay", refund={"amount": amount}), tools=[Tool(pay, args_validator=limit)]
+    )
+
+    async def output() -> str:
+        return (await run_agent(agent, "go", stream=False)).output
+
+    assert await twice(output) == f"paid {min(amount, 100)}"
+    assert seen == [amount] * validations
 
 
 @pytest.mark.parametrize("interruptions", [0, 1])
