@@ -8,6 +8,7 @@ agent, so this class wraps the objects of the run.
 from __future__ import annotations
 
 import copy
+import inspect
 import json
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
@@ -59,13 +60,16 @@ from mq9.integrations.durable.context_log import ContextLog
 from mq9.integrations.durable.typed_values import class_in, restored
 from mq9.integrations.pydantic_ai.controls import Controls, apply_controls
 from mq9.integrations.pydantic_ai.models import StepModel, with_steps
-from mq9.integrations.pydantic_ai.validators import Validator, changes_arguments, validate
 
 SUBTASK: Final = "mq9_subtask"  # in the metadata of a tool
 APPROVED: Final = "approved"  # the variant of the step of a tool after its approval
 _UNSTORED: Final = (
     "the result of {name} cannot be stored, so it runs again with the tool that runs its agent: "
     "return JSON, a pydantic model or a file"
+)
+_CHANGED_ARGUMENTS: Final = (
+    "the `args_validator` of {name} has changed an argument, which this replay lacks: "
+    "make the change in the tool, or in a validator of the argument's type"
 )
 _BASE64: Final = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
 
@@ -350,12 +354,12 @@ class StepToolset(WrapperToolset[Any]):
     """Each call of a tool, and each call of its `args_validator`, is a step.
 
     A validator can change an argument in place, for example to cap an amount. A replay skips it, so
-    such a validator runs again if its tool does.
+    its tool must not run then. Calling the validator again would repeat its other effects, and JSON
+    cannot restore every argument.
     """
 
     durability: Durability
-    # by the key of a call: a skipped validator that has changed the arguments in an earlier run
-    _skipped: dict[str, Validator] = field(default_factory=dict)
+    _lacking_changes: set[str] = field(default_factory=set)  # the keys of these calls
 
     def visit_and_replace(
         self, visitor: Callable[[AbstractToolset[Any]], AbstractToolset[Any]]
@@ -376,13 +380,15 @@ class StepToolset(WrapperToolset[Any]):
 
         async def body(own: RunContext[Any]) -> bool:
             nonlocal has_run
-            has_run = True
-            return await changes_arguments(validator, own, args)
+            has_run, before = True, repr(args)
+            if inspect.isawaitable(result := validator(own, **args)):
+                await result
+            return repr(args) != before
 
         step = partial(_run().call_other, f"validate {tool.tool_def.name}", key=key)
         has_changed = await self.durability.run_unit(ctx, tool.tool_def.capability_id, body, step)
         if has_changed and not has_run:
-            self._skipped[key] = validator
+            self._lacking_changes.add(key)
 
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
@@ -398,8 +404,8 @@ class StepToolset(WrapperToolset[Any]):
         )
 
         async def body(own: RunContext[Any]) -> Any:
-            if validator := self._skipped.pop(_key_of_call(ctx), None):
-                await validate(validator, own, tool_args)
+            if _key_of_call(ctx) in self._lacking_changes:
+                raise TaskFailed(_CHANGED_ARGUMENTS.format(name=name))
             return await self.wrapped.call_tool(name, tool_args, own, tool)
 
         async def step(function: Any) -> Any:

@@ -1,11 +1,11 @@
-"""A replay restores what a skipped step of Pydantic AI has changed outside its result."""
+"""A replay restores what a skipped step of Pydantic AI has changed outside its result, or stops."""
 
 from __future__ import annotations
 
 from typing import Any
 
 import pytest
-from pydantic import BaseModel, HttpUrl
+from pydantic import BaseModel
 from pydantic_ai import Agent, RunContext, Tool
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
@@ -18,10 +18,8 @@ from tests.integrations.frameworks.replay import twice
 pytestmark = pytest.mark.anyio
 
 
-class Refund(BaseModel, extra="allow"):
+class Refund(BaseModel):
     amount: int
-    receipt: HttpUrl | None = None
-    reason: str | None = None
 
 
 def calling(tool: str, **arguments: Any) -> FunctionModel:
@@ -37,59 +35,55 @@ def calling(tool: str, **arguments: Any) -> FunctionModel:
 
 def cap(_: RunContext[Any], refund: Refund, notes: list[str]) -> None:
     refund.amount = min(refund.amount, 100)
-    refund.receipt, refund.fee = HttpUrl("https://shop.example/7"), 0
-    notes.append("capped")
 
 
-async def cap_later(ctx: RunContext[Any], refund: Refund, notes: list[str]) -> None:
-    cap(ctx, refund, notes)
+async def add_note(_: RunContext[Any], refund: Refund, notes: list[str]) -> None:
+    notes.append("checked")
 
 
-@pytest.mark.parametrize("validator", [cap, cap_later])
-@pytest.mark.parametrize("requires_approval", [False, True])
-async def test_retried_tool_gets_validated_arguments(
-    validator: Any, requires_approval: bool
-) -> None:
-    received = []
-
+def shop(validator: Any, amount: int, paid: list[Any], failures: int, **options: Any) -> Any:
     def pay(refund: Refund, notes: list[str]) -> str:
-        received.append((refund.model_dump(mode="json", exclude_unset=True), notes))
-        if len(received) == 1:
+        paid.append((refund.amount, notes))
+        if len(paid) <= failures:
             raise mq9.RetryLater(0)
         return "paid"
 
-    tool = Tool(pay, args_validator=validator, requires_approval=requires_approval)
-    agent = Agent(calling("pay", refund={"amount": 900}, notes=[]), tools=[tool])
-    outcome = await simulate(agent_worker(agent, stream=False), "go", answers=lambda _: True)
-    assert outcome.state == "completed", outcome.reason
-    changed = {"amount": 100, "receipt": "https://shop.example/7", "fee": 0}
-    assert received == [(changed, ["capped"])] * 2
+    tool = Tool(pay, args_validator=validator, **options)
+    return Agent(calling("pay", refund={"amount": amount}, notes=[]), tools=[tool])
 
 
-@pytest.mark.parametrize(("amount", "validations"), [(900, 2), (50, 1)])
-async def test_validator_runs_again_only_for_changed_arguments(
-    amount: int, validations: int
+CHANGES = [(cap, (100, [])), (add_note, (900, ["checked"]))]
+
+
+@pytest.mark.parametrize(("validator", "changed"), CHANGES)
+@pytest.mark.parametrize("requires_approval", [False, True])
+async def test_tool_is_not_retried_without_its_validators_change(
+    validator: Any, changed: Any, requires_approval: bool
 ) -> None:
-    seen, failures = [], [mq9.RetryLater(0)]
+    agent = shop(validator, 900, paid := [], failures=1, requires_approval=requires_approval)
+    outcome = await simulate(agent_worker(agent, stream=False), "go", answers=lambda _: True)
+    assert (outcome.state, paid) == ("failed", [changed])
+    assert "the `args_validator` of pay has changed an argument" in outcome.reason
 
-    def limit(_: RunContext[Any], refund: Refund) -> None:
-        seen.append(refund.amount)
-        refund.amount = min(refund.amount, 100)
 
-    def pay(refund: Refund) -> str:
-        if failures:
-            raise failures.pop()
-        return f"paid {refund.amount}"
-
-    agent = Agent(
-        calling("pay", refund={"amount": amount}), tools=[Tool(pay, args_validator=limit)]
-    )
+@pytest.mark.parametrize(("validator", "changed"), CHANGES)
+@pytest.mark.parametrize("requires_approval", [False, True])
+async def test_finished_tool_with_changed_arguments_is_replayed(
+    validator: Any, changed: Any, requires_approval: bool
+) -> None:
+    agent = shop(validator, 900, paid := [], failures=0, requires_approval=requires_approval)
 
     async def output() -> str:
         return (await run_agent(agent, "go", stream=False)).output
 
-    assert await twice(output) == f"paid {min(amount, 100)}"
-    assert seen == [amount] * validations
+    assert await twice(output, answers=lambda _: True) == "paid"
+    assert paid == [changed]
+
+
+async def test_tool_is_retried_if_its_validator_has_changed_nothing() -> None:
+    agent = shop(cap, 50, paid := [], failures=1)
+    outcome = await simulate(agent_worker(agent, stream=False), "go")
+    assert (outcome.result, paid) == ("paid", [(50, [])] * 2)
 
 
 @pytest.mark.parametrize("interruptions", [0, 1])
