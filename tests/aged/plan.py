@@ -74,6 +74,7 @@ NOT_RUN: Final = {
         "security: Telemetry",
         "upgrading",
         "upgrading: Steps by release",
+        "upgrading: From 0.11",
         "upgrading: From 0.10",
         "upgrading: Working with older releases",
         "upgrading: Release 0.10",
