@@ -72,6 +72,7 @@ _CHANGED_ARGUMENTS: Final = (
     "make the change in the tool, or in a validator of the argument's type"
 )
 _BASE64: Final = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
+_ARGUMENTS: Final = TypeAdapter(dict[str, Any])
 
 Outcome = dict[str, Any]
 Body = Callable[[RunContext[Any]], Awaitable[Any]]
@@ -380,10 +381,10 @@ class StepToolset(WrapperToolset[Any]):
 
         async def body(own: RunContext[Any]) -> bool:
             nonlocal has_run
-            has_run, before = True, repr(args)
+            has_run, before = True, _state_as_text(args)
             if inspect.isawaitable(result := validator(own, **args)):
                 await result
-            return repr(args) != before
+            return _state_as_text(args) != before
 
         step = partial(_run().call_other, f"validate {tool.tool_def.name}", key=key)
         has_changed = await self.durability.run_unit(ctx, tool.tool_def.capability_id, body, step)
@@ -423,6 +424,11 @@ class StepToolset(WrapperToolset[Any]):
             return await self.durability.run_unit(ctx, definition.capability_id, body, step)
         except Refused:
             return REFUSAL
+
+
+def _state_as_text(args: dict[str, Any]) -> str:
+    """Show the arguments without computed fields, which can vary, or raise for a wrong input."""
+    return repr(_ARGUMENTS.dump_python(args, exclude_computed_fields=True, warnings=False))
 
 
 def _key_of_call(ctx: RunContext[Any]) -> str:

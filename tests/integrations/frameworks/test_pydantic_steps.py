@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from typing import Any
+from uuid import uuid4
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, computed_field
 from pydantic_ai import Agent, RunContext, Tool
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
@@ -20,6 +21,10 @@ pytestmark = pytest.mark.anyio
 
 class Refund(BaseModel):
     amount: int
+
+    @computed_field
+    def reference(self) -> str:
+        return uuid4().hex  # It varies, although nobody changes the argument.
 
 
 def calling(tool: str, **arguments: Any) -> FunctionModel:
