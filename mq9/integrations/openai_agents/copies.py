@@ -170,6 +170,7 @@ class Copies:
                 own.tool_output_guardrails = [
                     self._of_tool_guardrail(each) for each in own.tool_output_guardrails or ()
                 ]
+            # After `replace_script_tool`, the copy comes here too, and must not be wrapped again.
             self._tools[id(tool)] = self._tools[id(own)] = tool, own
         return self._tools[id(tool)][1]
 

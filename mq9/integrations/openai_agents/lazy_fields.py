@@ -24,18 +24,25 @@ def copy_with_tools(agent: Agent[Any], change: Callable[[Tool], Tool]) -> Agent[
     would make one, but cannot change a lazy tool, and fails for a subclass with a constructor.
     """
 
-    def changed(entry: Any) -> Any:
-        async def load() -> Any:
-            found = await entry.resolve()
-            return [change(each) for each in (found if isinstance(found, Sequence) else [found])]
-
-        return lazy(load) if isinstance(entry, Lazy) else change(entry)
-
     own = copy.copy(agent)
     record = own._lazy_config = copy.copy(agent._lazy_config)  # noqa: SLF001  # see above
     if record is not None and "tools" in record.fields:
-        record.fields = record.fields | {"tools": tuple(map(changed, record.fields["tools"]))}
-        if record.bound_tools is None:
+        entries = tuple(_changed(each, change) for each in record.fields["tools"])
+        record.fields = record.fields | {"tools": entries}
+        if record.bound_tools is None:  # `agent.tools` raises an error until they are loaded.
             return own
     own.tools = [change(each) for each in agent.tools]
     return own
+
+
+def _changed(entry: Any, change: Callable[[Tool], Tool]) -> Any:
+    """Apply `change` to a tool now, or to the tools of a lazy entry when they are loaded."""
+    if not isinstance(entry, Lazy):
+        return change(entry)
+
+    async def load() -> Any:
+        found = await entry.resolve()
+        tools = found if isinstance(found, Sequence) else [found]
+        return [change(each) for each in tools]
+
+    return lazy(load)

@@ -376,16 +376,20 @@ class StepToolset(WrapperToolset[Any]):
         }
 
     async def _validate(self, tool: ToolsetTool[Any], ctx: RunContext[Any], /, **args: Any) -> None:
-        validator, key, has_run = tool.args_validator_func, _key_of_call(ctx), False
+        """Run the validator as a step, whose result says whether it has changed an argument."""
+        validator = tool.args_validator_func
         assert validator is not None
+        has_run = False  # A replay skips `body`.
 
         async def body(own: RunContext[Any]) -> bool:
             nonlocal has_run
-            has_run, before = True, _state_as_text(args)
+            has_run = True
+            before = _state_as_text(args)
             if inspect.isawaitable(result := validator(own, **args)):
                 await result
             return _state_as_text(args) != before
 
+        key = _key_of_call(ctx)
         step = partial(_run().call_other, f"validate {tool.tool_def.name}", key=key)
         has_changed = await self.durability.run_unit(ctx, tool.tool_def.capability_id, body, step)
         if has_changed and not has_run:
@@ -427,7 +431,10 @@ class StepToolset(WrapperToolset[Any]):
 
 
 def _state_as_text(args: dict[str, Any]) -> str:
-    """Show the arguments without computed fields, which can vary, or raise for a wrong input."""
+    """Return a text that changes with the arguments.
+
+    It omits computed fields: one can vary by itself, or fail for an input that is not yet refused.
+    """
     return repr(_ARGUMENTS.dump_python(args, exclude_computed_fields=True, warnings=False))
 
 
