@@ -6,6 +6,7 @@ runner.py        the entry points, which add two capabilities to each run
 durability.py    the innermost one, an engine for durable execution: tools and the operations of
                  capabilities are steps
 models.py        model requests are steps
+arguments.py     whether a validator has changed the arguments of a tool
 supervisor.py    the outermost one: approvals, the verdicts of hooks, and what pages and the
                  conversation get
 history.py       messages as the items of a conversation

@@ -58,6 +58,7 @@ from mq9.integrations.durable.agent_run import (
 )
 from mq9.integrations.durable.context_log import ContextLog
 from mq9.integrations.durable.typed_values import class_in, restored
+from mq9.integrations.pydantic_ai.arguments import snapshot_of
 from mq9.integrations.pydantic_ai.controls import Controls, apply_controls
 from mq9.integrations.pydantic_ai.models import StepModel, with_steps
 
@@ -72,7 +73,6 @@ _CHANGED_ARGUMENTS: Final = (
     "make the change in the tool, or in a validator of the argument's type"
 )
 _BASE64: Final = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
-_ARGUMENTS: Final = TypeAdapter(dict[str, Any])
 
 Outcome = dict[str, Any]
 Body = Callable[[RunContext[Any]], Awaitable[Any]]
@@ -384,10 +384,10 @@ class StepToolset(WrapperToolset[Any]):
         async def body(own: RunContext[Any]) -> bool:
             nonlocal has_run
             has_run = True
-            before = _state_as_text(args)
+            before = snapshot_of(args)
             if inspect.isawaitable(result := validator(own, **args)):
                 await result
-            return _state_as_text(args) != before
+            return snapshot_of(args) != before
 
         key = _key_of_call(ctx)
         step = partial(_run().call_other, f"validate {tool.tool_def.name}", key=key)
@@ -428,14 +428,6 @@ class StepToolset(WrapperToolset[Any]):
             return await self.durability.run_unit(ctx, definition.capability_id, body, step)
         except Refused:
             return REFUSAL
-
-
-def _state_as_text(args: dict[str, Any]) -> str:
-    """Return a text that changes with the arguments.
-
-    It omits computed fields: one can vary by itself, or fail for an input that is not yet refused.
-    """
-    return repr(_ARGUMENTS.dump_python(args, exclude_computed_fields=True, warnings=False))
 
 
 def _key_of_call(ctx: RunContext[Any]) -> str:

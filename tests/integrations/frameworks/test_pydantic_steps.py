@@ -6,7 +6,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from pydantic import BaseModel, computed_field
+from pydantic import BaseModel, Field, computed_field
 from pydantic_ai import Agent, RunContext, Tool
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
@@ -114,3 +114,37 @@ async def test_usage_of_tools_that_a_tool_calls_is_that_of_a_plain_run(interrupt
     assert (plain.requests, plain.tool_calls) == (4, 3)
     failures += [mq9.RetryLater(0)] * interruptions
     assert await twice(durable_usage) == plain
+
+
+class Item(BaseModel, frozen=True):
+    name: str
+
+
+class Order(BaseModel, extra="allow"):
+    items: frozenset[Item]  # Its dump would be a set of dictionaries.
+    discount: int = Field(0, exclude=True, repr=False)
+    parent: Any = None
+
+
+@pytest.mark.parametrize(
+    ("field", "state"),
+    [("", "completed"), ("discount", "failed"), ("extra", "failed"), ("parent", "failed")],
+)
+async def test_changes_are_noticed_without_a_dump(field: str, state: str) -> None:
+    calls = []
+
+    def change(_: RunContext[Any], order: Order, note: str) -> None:
+        if field:
+            setattr(order, field, order if field == "parent" else 5)
+
+    def place(order: Order, note: str) -> str:
+        calls.append(note)
+        if len(calls) == 1:
+            raise mq9.RetryLater(0)
+        return "placed"
+
+    model = calling("place", order={"items": [{"name": "tea"}]}, note="")
+    agent = Agent(model, tools=[Tool(place, args_validator=change)])
+    outcome = await simulate(agent_worker(agent, stream=False), "go")
+    assert (outcome.state, len(calls)) == (state, 1 if field else 2)
+    assert not field or "has changed an argument" in outcome.reason
