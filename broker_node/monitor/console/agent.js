@@ -1,8 +1,9 @@
 // The page of one agent: its card, a form that gives it a task, and its latest tasks.
+import { fieldView, formValues, notify, submitForm } from "./dialog.js";
 import { agentBadges, pauseButton, pauseLine, pauseNotice, successorLine } from "./pause.js";
 import { answerFields, answerIn, typedPayload } from "./questions.js";
 import { isObject } from "./schema.js";
-import { client, fieldView, formValues, notify, submitForm, unless } from "./session.js";
+import { client, unless } from "./session.js";
 import { stateBadge } from "./tasks.js";
 import { ago, button, facts, h, link, linkTo, section, set, table } from "./ui.js";
 

@@ -1,5 +1,6 @@
 // What decides when a mailbox delivers work: its limits, fair keys, schedules and webhook.
-import { askButton, client, collect, findMailboxes, notify, unless } from "./session.js";
+import { askButton, notify } from "./dialog.js";
+import { client, collect, findMailboxes, unless } from "./session.js";
 import { ago, badge, count, elapsed, facts, h, link, plural, section, table } from "./ui.js";
 
 const SCHEDULES_MAX = 250;

@@ -1,5 +1,6 @@
 // The persistent sessions of MQTT clients. For the broker, each is a mailbox: its queue.
-import { askButton, client, findMailboxes, searchForm } from "./session.js";
+import { askButton } from "./dialog.js";
+import { client, findMailboxes, searchForm } from "./session.js";
 import { ago, badge, count, duration, h, link, plural, section, size, table } from "./ui.js";
 
 const PREFIX = "$mqtt."; // of the address of a queue

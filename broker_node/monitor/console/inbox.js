@@ -1,8 +1,9 @@
 // The open questions that the user may answer: all of them, or those of the one task to which a link leads.
 import { answersView } from "./answered.js";
+import { notify } from "./dialog.js";
 import { BrokerError } from "./nats.js";
 import { answerSubtask, hasDraft, questionView } from "./questions.js";
-import { client, collect, notify, unless } from "./session.js";
+import { client, collect, unless } from "./session.js";
 import { stateBadge } from "./tasks.js";
 import { count, h, link, Place, plural, set } from "./ui.js";
 

@@ -1,5 +1,6 @@
 // The ways to log in and out. All tabs of a browser share them, so that a link works in a new tab.
-import { ask, client, forgetUser, notify } from "./session.js";
+import { ask, notify } from "./dialog.js";
+import { client, forgetUser } from "./session.js";
 import { endSession, finishLogin, startLogin } from "./sso.js";
 import { button, h } from "./ui.js";
 

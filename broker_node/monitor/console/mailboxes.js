@@ -2,6 +2,7 @@
 import { chatView, isOfConversation } from "./conversation.js";
 import { allSchedules, deliverySections } from "./delivery.js";
 import { sessionList } from "./devices.js";
+import { ask, askButton } from "./dialog.js";
 import {
   allOf,
   isDead,
@@ -15,16 +16,7 @@ import {
 } from "./letters.js";
 import { pauseButton, pauseNotice } from "./pause.js";
 import { Selection } from "./selection.js";
-import {
-  ask,
-  askButton,
-  client,
-  collect,
-  findMailboxes,
-  mailboxLink,
-  missingHint,
-  namesHint,
-} from "./session.js";
+import { client, collect, findMailboxes, mailboxLink, missingHint, namesHint } from "./session.js";
 import { addressPart, notify, page, searchForm } from "./session.js";
 import { isStream, streamFacts, streamList } from "./streams.js";
 import { isCutList, ownMailboxes } from "./tenant.js";

@@ -1,5 +1,6 @@
 // Pauses and resumes the delivery of a mailbox, and says why an agent gets no work.
-import { askButton, client, notify } from "./session.js";
+import { askButton, notify } from "./dialog.js";
+import { client } from "./session.js";
 import { ago, badge, h, link } from "./ui.js";
 
 const FIELDS = [

@@ -1,8 +1,9 @@
 // The questions of agents, and answers that keep their type. Within this file, an answer is JSON text.
+import { ask, notify } from "./dialog.js";
 import { labelOf, plain, schemaField } from "./form.js";
 import { jsonText, parseJson } from "./json.js";
 import { listIn } from "./schema.js";
-import { ask, client, drafts, notify } from "./session.js";
+import { client, drafts } from "./session.js";
 import { ASKING, ENDED } from "./states.js";
 import { isAimed } from "./steady.js";
 import { button, h, set } from "./ui.js";

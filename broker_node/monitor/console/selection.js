@@ -1,5 +1,5 @@
 // Check boxes for the rows of a list, and buttons that do the same thing for all selected rows.
-import { ask, notify } from "./session.js";
+import { ask, notify } from "./dialog.js";
 import { button, count, h, plural, set } from "./ui.js";
 
 const AT_ONCE = 20; // requests that run together

@@ -1,5 +1,5 @@
 // Buttons that answer a question take only a click that was aimed at that question.
-import { notify } from "./session.js";
+import { notify } from "./dialog.js";
 
 const SETTLE_MS = 1000; // a person notices within this time that the page has changed
 const MOVED = "The page has just changed, so nothing was sent. Read the question, and click again.";

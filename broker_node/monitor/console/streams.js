@@ -1,5 +1,6 @@
 // What the pages about mailboxes show of a stream. Only JetStream clients write and delete its messages.
-import { askButton, client } from "./session.js";
+import { askButton } from "./dialog.js";
+import { client } from "./session.js";
 import { count, h, link, section, size, table } from "./ui.js";
 
 const PREFIX = "$js."; // of the address of a stream

@@ -1,5 +1,6 @@
 // The page of one task: why it waits or has failed, what it got and returned, and what its workers did.
 import { answeredView, answersView } from "./answered.js";
+import { askButton, notify } from "./dialog.js";
 import { jsonText } from "./json.js";
 import {
   answerFields,
@@ -10,7 +11,7 @@ import {
   questionIn,
   questionView,
 } from "./questions.js";
-import { askButton, client, nameOf, notify, unless } from "./session.js";
+import { client, nameOf, unless } from "./session.js";
 import { UNFINISHED } from "./states.js";
 import { Steps } from "./steps.js";
 import { ACTIONS, attemptOf, isOpen, isPlannedWait, stateBadge, waitingView } from "./tasks.js";

@@ -1,6 +1,7 @@
 // How many tasks match a search, their errors, and actions for all of them. The broker does the work; the page follows its cursors.
+import { ask, notify } from "./dialog.js";
 import { forEach, Outcome } from "./selection.js";
-import { ask, client, notify, unless } from "./session.js";
+import { client, unless } from "./session.js";
 import { badge, button, count, h, plural, set, table } from "./ui.js";
 
 const TRANSIENT = ["UNAVAILABLE", "TIMEOUT", "CLOSED"];

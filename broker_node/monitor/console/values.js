@@ -1,6 +1,7 @@
 // Inputs, results and events of tasks. Files are downloads; sealed values stay closed.
+import { notify } from "./dialog.js";
 import { jsonText, parseJson } from "./json.js";
-import { client, notify } from "./session.js";
+import { client } from "./session.js";
 import { button, bytesOf, h, json, payload, set, size } from "./ui.js";
 
 export const SEALED = "Sealed: only the caller and the agent can read this.";
