@@ -18,6 +18,7 @@ from broker_node.storage.interface import Batch, Row, Table
 from broker_node.storage.layout import FORMAT_KEY
 from broker_node.storage.lmdb_tables import existing_tables, open_tables, write_rows
 from broker_node.storage.records import verified_payload, with_checksum
+from broker_node.storage.reserved_names import check_stored_names
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import MAP_BYTES_INITIAL, SLOTS
 from mq9.errors import error
@@ -53,9 +54,9 @@ class FileReader:
         self.is_broker = bool(self._tables)
         try:
             if self.is_broker:
-                check_format(
-                    read_format_row(self.get(Table.META, FORMAT_KEY), str(path)), "the backup"
-                )
+                found = read_format_row(self.get(Table.META, FORMAT_KEY), str(path))
+                check_format(found, "the backup")
+                check_stored_names(self._env, found, "the backup")
         except BaseException:  # the file must not stay open after any error
             self.close()
             raise

@@ -74,6 +74,7 @@ from broker_node.storage.lmdb_tables import (
 )
 from broker_node.storage.recent import RecentChanges
 from broker_node.storage.recovery import complete_data_file
+from broker_node.storage.reserved_names import check_stored_names
 from broker_node.storage.spread_write import SpreadWrite
 from broker_node.storage.trimming import Trimmer
 from mq9.common.config import limits
@@ -230,6 +231,7 @@ class LmdbStore:
                 found = read_format_row(txn.get(layout.FORMAT_KEY), str(self.directory))
                 check_format(found, str(self.directory))
                 commit = self._check_commit_row(txn.get(COMMIT_KEY))
+            check_stored_names(self._env, found, str(self.directory))
             if self._sync:
                 self._journal = self.journal_type(
                     self.directory,

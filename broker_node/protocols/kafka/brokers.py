@@ -7,7 +7,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Final, Protocol
 from zlib import crc32
 
-from broker_node.core import Partition, slot_of
+from broker_node.core import Partition
 from broker_node.protocols.kafka.messages import BrokerAddress
 from mq9.common.config.features import FEATURE_LEVEL
 from mq9.common.config.limits import SLOTS
@@ -123,7 +123,7 @@ class Brokers:
 
     def slot_of_group(self, group: str) -> int:
         """Return the slot whose leader coordinates a group and stores its offsets."""
-        return slot_of(group.encode(), self.slots)
+        return crc32(group.encode()) % self.slots  # `slot_of` would omit an ending of the name.
 
     def partition(self, slot: int) -> Partition | None:
         """The partition of a slot, if this broker serves it."""
