@@ -8,6 +8,7 @@ with start(tmp_path) as tab:
 from __future__ import annotations
 
 import base64
+import itertools
 import json
 import os
 import shutil
@@ -39,6 +40,20 @@ FLAGS: Final = (
     "--disable-component-update",
     "--disable-sync",
 )
+KEY_CODES: Final = {
+    "Backspace": 8,
+    "Tab": 9,
+    "Enter": 13,
+    "Escape": 27,
+    " ": 32,
+    "ArrowUp": 38,
+    "ArrowDown": 40,
+}
+SHIFT: Final = 8  # among the modifiers of a key
+
+_REQUEST_IDS: Final = itertools.count(1)  # the tabs of a browser share one connection
+
+Point = tuple[float, float]  # in the window
 
 
 def find() -> str | None:
@@ -71,15 +86,17 @@ def start(directory: Path) -> Iterator[Browser]:
 class Browser:
     """The tab of a browser."""
 
-    def __init__(self, socket: ClientConnection) -> None:
+    def __init__(self, socket: ClientConnection, target: str = "") -> None:
         self._socket = socket
-        self._last_id = 0
         self._session = ""
+        self._profile: dict[str, str] = {}  # selects the cookies and the storage of new tabs
         self.log: list[str] = []  # errors of the page, such as a violated content security policy
-        (tab,) = (
-            each for each in self.call("Target.getTargets")["targetInfos"] if each["type"] == "page"
-        )
-        self._attach(tab["targetId"])
+        self._attach(target or self._only_tab())
+
+    def _only_tab(self) -> str:
+        targets = self.call("Target.getTargets")["targetInfos"]
+        (tab,) = (each for each in targets if each["type"] == "page")
+        return str(tab["targetId"])
 
     def _attach(self, target: str) -> None:
         attached = self.call("Target.attachToTarget", targetId=target, flatten=True)
@@ -91,7 +108,7 @@ class Browser:
     def other_tab(self, url: str) -> Iterator[None]:
         """Within this block, the methods apply to a new tab with this page."""
         first, self._session = self._session, ""
-        target = self.call("Target.createTarget", url=url)["targetId"]
+        target = self.call("Target.createTarget", url=url, **self._profile)["targetId"]
         self._attach(target)
         try:
             yield
@@ -99,6 +116,41 @@ class Browser:
             self._session = ""
             self.call("Target.closeTarget", targetId=target)
             self._session = first
+
+    def _call_browser(self, method: str, **parameters: Any) -> dict[str, Any]:
+        """Like `call`, for a command that is not about one tab."""
+        session, self._session = self._session, ""
+        try:
+            return self.call(method, **parameters)
+        finally:
+            self._session = session
+
+    @contextmanager
+    def new_tab(self, url: str = "about:blank") -> Iterator[Browser]:
+        """A second tab of the same person. Both can be used in turn; see `to_front`."""
+        target = self._call_browser("Target.createTarget", url=url, **self._profile)["targetId"]
+        tab = Browser(self._socket, target)
+        tab._profile = self._profile
+        try:
+            yield tab
+        finally:
+            self._call_browser("Target.closeTarget", targetId=target)
+
+    @contextmanager
+    def new_profile(self) -> Iterator[Browser]:
+        """The tab of another person: it shares no cookies and no storage with this one."""
+        profile = self._call_browser("Target.createBrowserContext")
+        try:
+            target = self._call_browser("Target.createTarget", url="about:blank", **profile)
+            tab = Browser(self._socket, target["targetId"])
+            tab._profile = profile
+            yield tab
+        finally:
+            self._call_browser("Target.disposeBrowserContext", **profile)
+
+    def to_front(self) -> None:
+        """Show this tab, which hides the others of its profile."""
+        self.call("Page.bringToFront")
 
     def call(self, method: str, **parameters: Any) -> dict[str, Any]:
         """Run a command of the DevTools protocol."""
@@ -108,15 +160,15 @@ class Browser:
         return result
 
     def _request(self, method: str, parameters: dict[str, Any], end: float = 0) -> dict[str, Any]:
-        self._last_id += 1
-        message = {"id": self._last_id, "method": method, "params": parameters}
+        number = next(_REQUEST_IDS)
+        message = {"id": number, "method": method, "params": parameters}
         self._socket.send(
             json.dumps(message | ({"sessionId": self._session} if self._session else {}))
         )
         reply: dict[str, Any] = {}
         # for the reply, however many events come before it
         end = end or time.monotonic() + TIMEOUT_S
-        while reply.get("id") != self._last_id:
+        while reply.get("id") != number:
             reply = json.loads(self._socket.recv(max(end - time.monotonic(), 0)))
             if reply.get("method") in {"Log.entryAdded", "Runtime.exceptionThrown"}:
                 self.log.append(json.dumps(reply["params"]))
@@ -153,20 +205,48 @@ class Browser:
                 f"never true: {condition}\n{self.run('document.body.innerText')}\n{self.log}"
             ) from None
 
-    def press(self, key: str, code: int) -> None:
-        """Press a key, such as Tab (9) or Enter (13)."""
-        text = {"text": "\r"} if key == "Enter" else {}
-        self.call(
-            "Input.dispatchKeyEvent",
-            type="keyDown",
-            key=key,
-            code=key,
-            windowsVirtualKeyCode=code,
-            **text,
+    def press(self, key: str, code: int = 0, *, shift: bool = False) -> None:
+        """Press a key. One that is not in KEY_CODES needs its code."""
+        event = {
+            "key": key,
+            "code": "Space" if key == " " else key,
+            "windowsVirtualKeyCode": code or KEY_CODES[key],
+            "modifiers": SHIFT if shift else 0,
+        }
+        text = {"Enter": "\r", " ": " "}.get(key, "")
+        self.call("Input.dispatchKeyEvent", type="keyDown", text=text, **event)
+        self.call("Input.dispatchKeyEvent", type="keyUp", **event)
+
+    def type(self, text: str) -> None:
+        """Type into the field that has the focus."""
+        self.call("Input.insertText", text=text)
+
+    def place_of(self, element: str) -> Point:
+        """The middle of the element that a script returns, once it exists and is in the window."""
+        self.wait_for(element)
+        x, y = self.run(
+            f"((found) => {{ found.scrollIntoView({{ block: 'nearest' }});"
+            " const { x, y, width, height } = found.getClientRects()[0];"
+            f" return [x + width / 2, y + height / 2] }})({element})"
         )
-        self.call(
-            "Input.dispatchKeyEvent", type="keyUp", key=key, code=key, windowsVirtualKeyCode=code
-        )
+        return x, y
+
+    def point_at(self, place: Point) -> None:
+        """Move the mouse."""
+        self.call("Input.dispatchMouseEvent", type="mouseMoved", x=place[0], y=place[1])
+
+    def click_at(self, place: Point, clicks: int = 1) -> None:
+        """Move the mouse and click, on whatever is there. `clicks` is 2 for a second click."""
+        self.point_at(place)
+        event = {"x": place[0], "y": place[1], "button": "left", "clickCount": clicks}
+        for kind in ("mousePressed", "mouseReleased"):
+            self.call("Input.dispatchMouseEvent", type=kind, **event)
+
+    def tap_at(self, place: Point) -> None:
+        """Touch the screen, on whatever is there."""
+        finger = {"x": place[0], "y": place[1]}
+        self.call("Input.dispatchTouchEvent", type="touchStart", touchPoints=[finger])
+        self.call("Input.dispatchTouchEvent", type="touchEnd", touchPoints=[])
 
     def download(self, script: str, directory: Path) -> bytes:
         """The content of the file whose download this JavaScript expression starts. It must be true."""
@@ -175,6 +255,7 @@ class Browser:
             behavior="allowAndName",
             downloadPath=str(directory),
             eventsEnabled=True,
+            **self._profile,
         )
         assert self.run(script), self.run("document.body.innerText")
         event: dict[str, Any] = {}

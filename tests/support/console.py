@@ -30,12 +30,29 @@ check letters.> card=quarantine into=review unless=rita
 """
 
 
-@pytest.fixture(scope="module")
-def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+def started_browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
     if browser.find() is None:
         pytest.skip("there is no chromium on PATH; scripts/system-packages installs it")
     with browser.start(tmp_path_factory.mktemp("browser")) as opened:
         yield opened
+
+
+@pytest.fixture(scope="module")
+def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+    yield from started_browser(tmp_path_factory)
+
+
+def control(text: str, where: str = "main") -> str:
+    """A script whose value is the first link or button with this text."""
+    return (
+        f"[...document.querySelectorAll({json.dumps(f'{where} :is(a, button, summary)')})]"
+        f".find((each) => each.innerText.includes({json.dumps(text)}))"
+    )
+
+
+def refresh(chromium: Browser) -> None:
+    """Let the console refresh its page, as it does every few seconds, and wait until it has."""
+    chromium.run("import('./refresh.js').then((module) => module.refreshNow())")
 
 
 def text_has(text: str) -> str:

@@ -134,6 +134,7 @@ FOLDERS: Final[dict[str, Folder]] = {
     "tests/cli": Folder(CLIENT),
     "tests/client": Folder(CLIENT),
     "tests/cluster": Folder(CORE),
+    "tests/console": Folder(CORE),
     "tests/containers": Folder(DEPLOYMENT),
     "tests/deploy": Folder(DEPLOYMENT),
     "tests/docs": Folder(CLIENT),
