@@ -221,6 +221,10 @@ begins.
       the rows and the notices, so this needs no constant.
     GROUP_ROLES: a consumer group stores whether it has workers or readers. Brokers of level 12
       would drop that, and give tasks to any group.
+    SETTLED_CLEANUPS: a task records a waiver of its clean-up and counts its retries, and a subtask
+      reports its clean-up. Brokers of level 12 would drop these fields, and report no end.
+    RETURNED_LETTERS: a returned message names its group, and a removed letter leaves a row that
+      says who has removed it. Brokers of level 12 would give that message to every group.
 """
 
 from __future__ import annotations
@@ -347,3 +351,5 @@ INPUT_DIGESTS: Final = 13
 ALLOWED_KINDS: Final = 13
 OWN_DEAD_LETTERS: Final = 13
 GROUP_ROLES: Final = 13
+SETTLED_CLEANUPS: Final = 13
+RETURNED_LETTERS: Final = 13
