@@ -1,11 +1,13 @@
 // The page of one agent: its card, a form that gives it a task, and its latest tasks.
 import { fieldView, formValues, notify, submitForm } from "./dialog.js";
+import { keepTyped } from "./drafts.js";
+import { jsonText } from "./json.js";
 import { agentBadges, pauseButton, pauseLine, pauseNotice, successorLine } from "./pause.js";
 import { answerFields, answerIn, typedPayload } from "./questions.js";
 import { isObject } from "./schema.js";
 import { client, unless } from "./session.js";
 import { stateBadge } from "./tasks.js";
-import { ago, button, facts, h, link, linkTo, section, set, table } from "./ui.js";
+import { ago, button, facts, h, keyed, link, linkTo, section, set, table } from "./ui.js";
 
 export const ALL_STATUSES = ["any", "stopped"];
 const ABSENT = ["offline", "stopped", "unavailable", "down"];
@@ -44,7 +46,7 @@ export async function agent({ parts: [name = ""], refresh }) {
       ["Tags", tags.join(", ")],
       ["Signed by", found.signer],
     ]),
-    section("Try it", taskForm(found, skills)),
+    section("Try it", h("p.absence", absenceText(found)), taskForm(found, skills)),
     section("Latest tasks", await latestTasks(found.mailbox)),
     skills.length > 0 && section("Skills", skillsView(skills)),
   ];
@@ -61,6 +63,7 @@ function taskForm(found, skills) {
   const schema = [found.inputSchema, found.input_schema, found.mq9_input_schema].find(isObject);
   const [text, format] = answerFields([{ schema }], "Input");
   const options = ["normal", "critical", "urgent", "low"];
+  const priority = { label: "Priority", name: "priority", kind: "select", options };
   const problem = set(h("p.problem"), { role: "alert" });
   const submit = h("button.primary", "Submit the task");
   const examples = skills.flatMap((each) => listOf(each.examples)).filter(isText);
@@ -68,19 +71,14 @@ function taskForm(found, skills) {
     button(cut(example, 60), () => set(form.answer, { value: example }).focus());
   const form = h(
     "form.try",
-    h("p.absence", absenceText(found)),
     fieldView({ ...text, rows: 4, required: false }),
     !schema &&
       examples.length > 0 &&
       h("div.bar", h("span.hint", "Examples"), examples.slice(0, EXAMPLES_MAX).map(exampleButton)),
     problem,
-    h(
-      "div.bar",
-      fieldView(format),
-      fieldView({ label: "Priority", name: "priority", kind: "select", options }),
-      submit,
-    ),
+    h("div.bar", fieldView(format), fieldView(priority), submit),
   );
+  keepTyped(form, [text, format, priority], ["task for", found.mailbox, schema]);
   const msgIds = new Map(); // by the values of the form, so that a retry opens no second task
   const send = async () => {
     const values = formValues(form, [text]);
@@ -95,7 +93,7 @@ function taskForm(found, skills) {
   form.onkeydown = ({ key, ctrlKey, metaKey }) => {
     if (key === "Enter" && (ctrlKey || metaKey)) submit.click();
   };
-  return form;
+  return keyed(form, jsonText([found.mailbox, schema ?? null]));
 }
 
 const newMsgId = () => `console-${crypto.getRandomValues(new BigUint64Array(1))[0].toString(36)}`;

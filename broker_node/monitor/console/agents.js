@@ -3,7 +3,7 @@ import { ALL_STATUSES } from "./agent.js";
 import { agentViews } from "./flows.js";
 import { agentBadges, pauseLine, successorLine } from "./pause.js";
 import { client, searchForm } from "./session.js";
-import { ago, badge, count, h, json, link, plural, set } from "./ui.js";
+import { ago, badge, count, h, json, keyed, link, onOpen, plural, set } from "./ui.js";
 
 const PAGE = 20;
 
@@ -36,7 +36,7 @@ export async function agents({ parts: [text = "", number = "1"] }) {
       ],
     h(
       "ul.agents",
-      found.agents.map((agent) => agentView(agent, text)),
+      found.agents.map((agent) => keyed(agentView(agent, text), agent.name)),
     ),
     number * PAGE < found.total &&
       link("Next page", ["agents", text, Number(number) + 1], "button"),
@@ -44,8 +44,7 @@ export async function agents({ parts: [text = "", number = "1"] }) {
 }
 
 function agentView(agent, text) {
-  const registration = h("details", h("summary", "Registration"));
-  registration.addEventListener("toggle", () => registration.append(json(agent)), { once: true });
+  const registration = onOpen(h("details", h("summary", "Registration")), () => json(agent));
   const meter = set(h("meter"), { value: agent.score, "aria-label": "Match score" });
   const { skill, sentence, words = [] } = agent.match ?? {};
   return h(

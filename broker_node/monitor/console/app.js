@@ -1,4 +1,4 @@
-// The frame of the console: selects the page from the URL, logs in, and reads the state of the broker every few seconds.
+// The frame of the console: selects the page from the URL, logs in, and reads the state of the broker.
 import { agent } from "./agent.js";
 import { agents } from "./agents.js";
 import { brokers } from "./brokers.js";
@@ -6,18 +6,19 @@ import { conversation } from "./conversation.js";
 import { device } from "./devices.js";
 import { flows } from "./flows.js";
 import { inbox, question } from "./inbox.js";
-import { askLogin, loginAtStart, logout, providerButton } from "./login.js";
+import { loginAtStart, loginButton, showUser } from "./login.js";
 import { devices, mailbox, mailboxes, schedules, search, streams } from "./mailboxes.js";
 import { offsets } from "./offsets.js";
 import { overview } from "./overview.js";
+import { clear, leave, show } from "./refresh.js";
 import { client, greeting, page } from "./session.js";
+import "./steady.js";
 import { task } from "./task.js";
 import { tasks } from "./tasks.js";
 import { ownState } from "./tenant.js";
-import { button, h, keepFocus, linkTo } from "./ui.js";
+import { button, focusPage, h, linkTo } from "./ui.js";
 import { workers } from "./workers.js";
 
-const POLL_MS = 5000;
 const OF_MAILBOXES = {
   mailboxes,
   mailbox,
@@ -51,16 +52,14 @@ const SECTIONS = {
   flows: "agents",
 };
 for (const name of Object.keys(OF_MAILBOXES)) SECTIONS[name] = "mailboxes";
+const USES_STATE = [overview, brokers]; // the state is old after a page that follows its own
 
-const main = document.getElementById("main");
-const userButton = document.getElementById("user");
 let state = {}; // of the brokers, from /backlogz; or of the tenant of the user
 let hasTenants = false;
-let hasProvider = false; // for single sign-on
 let refusal = null; // why this user gets no state
 let loading = null; // the promise for the first state of the present user
-let pointedMs = -Infinity; // when the user last pointed at a chart
-let shown = 0; // counts the pages, so that a slow page does not replace a newer one
+let changes = 0; // counts the changes of the page or user, so that a slow one does not undo a newer one
+let drawnHash = null; // of the page that is shown
 
 function decoded(part) {
   try {
@@ -73,18 +72,12 @@ function decoded(part) {
 const route = (hash = location.hash) => hash.replace(/^#\/?/, "").split("/").map(decoded);
 const pageOf = (name) =>
   client.tenant && name === "brokers" ? overview : (PAGES[name] ?? overview);
-const isOverview = () => pageOf(route()[0]) === overview; // it is drawn again with each new state
-
-function showUser() {
-  const name = client.session ? client.user : client.tenant || client.user;
-  userButton.replaceChildren(h("span", client.user ? `Log out ${name}` : "Log in"));
-}
+const isOverview = () => pageOf(route()[0]) === overview;
 
 /** What a person can do about a page that cannot be shown. */
 function failureView({ code, message }) {
-  const login = () => askLogin(hasProvider, reload);
-  let buttons = button("Try again", reload, "primary");
-  if (code === "LOGIN") buttons = hasProvider ? providerButton() : button("Log in", login, "primary");
+  showUser(); // the session may have ended
+  const buttons = code === "LOGIN" ? loginButton() : button("Try again", reload, "primary");
   return h("section.verdict.bad", h("h1", "This page cannot be shown"), h("p", message), buttons);
 }
 
@@ -95,34 +88,36 @@ function titleOf(name, parts) {
   return (endsWithPosition ? parts[0] : parts.findLast(Boolean)) || name;
 }
 
-async function show() {
-  const [name, ...parts] = route();
-  const number = ++shown;
-  const render = pageOf(name);
+function showHeader(name, parts) {
   for (const link of document.querySelectorAll("header nav a")) {
     link.ariaCurrent = link.hash === linkTo(SECTIONS[name] ?? name) ? "page" : null;
     link.hidden = Boolean(client.tenant) && link.hash === linkTo("brokers");
   }
   showUser();
   document.title = `${titleOf(name, parts)} · mq9`;
-  let content;
-  try {
+}
+
+/** Draw the page of the URL. From then on, refresh.js keeps it current. */
+function draw({ isSamePage }) {
+  const [name, ...parts] = route();
+  showHeader(name, parts);
+  const render = async (context) => {
     if (refusal || client.sessionEnd) throw client.sessionEnd ?? refusal;
-    content = await render({ state, parts, refresh: show, isShown: () => number === shown });
-  } catch (failure) {
-    content = failureView(failure);
-    showUser(); // the session may have ended
-  }
-  if (number !== shown) return;
-  main.inert = false;
-  keepFocus(main, () => main.replaceChildren(...h("div", content).childNodes));
+    return pageOf(name)({ ...context, state, parts });
+  };
+  drawnHash = location.hash;
+  return show({ render, failureView, prepare: update, redraw }, { isSamePage });
+}
+
+/** An action can end while another page is loading. That one is current anyway. */
+async function redraw() {
+  if (drawnHash === location.hash) await draw({ isSamePage: true });
 }
 
 /** If the broker has tenants, the login decides what the console shows. */
 async function readState() {
   const found = await greeting().catch(() => ({}));
   hasTenants = found.has_tenants ?? hasTenants;
-  hasProvider = found.has_provider ?? hasProvider;
   if (hasTenants) await client.identify();
   if (client.tenant) return isOverview() ? ownState() : { now_ms: Date.now() };
   return page("backlogz").catch((failure) => {
@@ -142,19 +137,31 @@ async function update() {
 
 /** Show the page for a new user. */
 async function reload() {
-  const number = ++shown;
+  const number = ++changes;
   state = {};
+  drawnHash = null;
   showUser();
-  main.replaceChildren();
+  clear();
   await (loading = update());
-  if (number === shown) await show();
+  if (number === changes) await draw({ isSamePage: false });
 }
 
-async function poll() {
-  if (document.hidden && state.now_ms) return;
-  await update();
-  const isReading = !document.getSelection().isCollapsed || performance.now() - pointedMs < POLL_MS;
-  if (isOverview() && !isReading) await show();
+async function navigate({ oldURL }) {
+  if (location.hash.startsWith("#key=")) return location.reload(); // pasted into an open console
+  const isOtherSpan = isOverview() && !route(new URL(oldURL).hash)[0]; // only the time of the charts has changed
+  const number = ++changes;
+  drawnHash = null;
+  if (!isOtherSpan) {
+    document.getElementById("dialog").close(); // it belongs to the old page
+    leave();
+  }
+  await loading; // without a state, the overview would report that everything works
+  if (client.tenant || refusal || USES_STATE.includes(pageOf(route()[0]))) await update();
+  if (number !== changes) return;
+  await draw({ isSamePage: isOtherSpan });
+  if (isOtherSpan || number !== changes) return;
+  scrollTo(0, 0);
+  focusPage();
 }
 
 function setTheme(theme) {
@@ -169,28 +176,8 @@ document.getElementById("theme").onclick = () => {
 
 document.querySelector(".skip").onclick = (event) => {
   event.preventDefault(); // the URL selects the page
-  main.focus();
-};
-userButton.onclick = () => {
-  if (!client.user) return askLogin(hasProvider, reload);
-  logout();
-  reload();
+  document.getElementById("main").focus();
 };
 await loginAtStart(reload);
-addEventListener("hashchange", async ({ oldURL }) => {
-  if (location.hash.startsWith("#key=")) return location.reload(); // pasted into an open console
-  const isOtherSpan = isOverview() && !route(new URL(oldURL).hash)[0]; // only the time of the charts has changed
-  if (isOtherSpan) return loading.then(show); // without a state, the overview would report that everything works
-  document.getElementById("dialog").close(); // it belongs to the old page
-  main.inert = true; // the old page cannot be used while the next one loads
-  shown++;
-  await loading;
-  if (client.tenant) await update();
-  await show();
-  scrollTo(0, 0);
-  main.focus({ preventScroll: true });
-});
-main.onpointermove = (event) => event.target.closest("svg") && (pointedMs = performance.now());
-document.addEventListener("visibilitychange", poll);
+addEventListener("hashchange", navigate);
 await reload();
-setInterval(poll, POLL_MS);

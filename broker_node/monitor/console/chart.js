@@ -1,5 +1,6 @@
 // A line chart with axes, for the history of the brokers (/historyz).
-import { h, rounded, set } from "./ui.js";
+import { clockText, ZONE } from "./time.js";
+import { h, onPage, rounded, set } from "./ui.js";
 
 const WIDTH = 1000; // of the drawing, which the browser stretches. The labels are outside of it, so that they keep their size
 const HEIGHT = 100;
@@ -7,8 +8,8 @@ const TICK_S = { 600: 120, 3600: 900, 21600: 7200, 86400: 21600 }; // between tw
 
 const short = (number) =>
   number.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 3 });
-const timeOf = (seconds, style = "short") =>
-  new Date(seconds * 1000).toLocaleTimeString("en-GB", { timeStyle: style });
+const timeOf = (seconds) =>
+  new Date(seconds * 1000).toLocaleTimeString("en-GB", { timeStyle: "short" });
 
 function svg(name, attributes, ...children) {
   const element = document.createElementNS("http://www.w3.org/2000/svg", name);
@@ -78,15 +79,12 @@ export function chart(title, { now, span_s: spanS, step_s: stepS, points }, seri
         h("b", point ? rounded(point[name]) : "–"),
       ),
     );
-    legend.replaceChildren(
-      h("span", time ? timeOf(time, stepS < 60 ? "medium" : "short") : "latest"),
-      ...values,
-    );
+    onPage(legend).replaceChildren(h("span", time ? clockText(time * 1000) : "latest"), ...values);
   };
   const pointAt = (time) =>
     points.findLast((point) => Math.abs(middle(point) - time) <= 2 * stepS && point.time <= time);
   const onpointermove = (event) => {
-    const box = drawing.getBoundingClientRect();
+    const box = event.currentTarget.getBoundingClientRect();
     const time = start + (spanS * (event.clientX - box.left)) / box.width;
     showValues(pointAt(time), pointAt(time)?.time ?? time);
   };
@@ -102,7 +100,7 @@ export function chart(title, { now, span_s: spanS, step_s: stepS, points }, seri
   const valueLabels = [highest, highest / 2, 0].map((value) => h("span", short(value)));
   return h(
     "figure",
-    h("figcaption", h("b", title), legend),
+    h("figcaption", h("span.zone", ZONE), h("b", title), legend),
     h("div.plot", h("div.values", valueLabels), drawing, h("div.times", timeLabels)),
   );
 }

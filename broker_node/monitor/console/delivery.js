@@ -1,11 +1,13 @@
 // What decides when a mailbox delivers work: its limits, fair keys, schedules and webhook.
 import { askButton, notify } from "./dialog.js";
 import { client, collect, findMailboxes, unless } from "./session.js";
-import { ago, badge, count, elapsed, facts, h, link, plural, section, table } from "./ui.js";
+import { timeText } from "./time.js";
+import { ago, badge, count, elapsed, facts, h, keyed, link, plural, section, table } from "./ui.js";
 
 const SCHEDULES_MAX = 250;
 const TASKS_MAX = 1000; // whose keys are counted
 const KEYS_MAX = 20;
+const runsByLogin = new WeakMap(); // see `ownRuns`
 const seconds = (value) => elapsed(1000 * value);
 // The options of a mailbox: the label, and the text for a value.
 const LIMITS = {
@@ -118,39 +120,66 @@ function outcomeView(address, { problem, runs, last_task: task, last_state: stat
   return runs ? "sent" : "–";
 }
 
-function scheduleTable(schedules, refresh, withMailbox = false) {
-  const rows = schedules.map(({ mail_address: address, name, cron, every, paused, ...each }) => {
-    const action = (verb, text, command, fields) =>
-      askButton(verb, text, verb, async () => {
-        await client.request(`SCHEDULE.${command}.${address}`, { name, ...fields });
-        notify("Done.");
-        refresh();
-      });
-    return [
-      h("span.name", name),
-      ...(withMailbox ? [link(each.agent || address, ["mailbox", address], "name")] : []),
-      cron ? `${cron} (${each.timezone || "UTC"})` : every ? `every ${seconds(every)}` : "once",
-      paused ? badge("paused") : each.next_ms ? new Date(each.next_ms).toLocaleString() : "–",
-      each.last_ms ? ago(each.last_ms) : "–",
-      outcomeView(address, each),
-      h(
-        "div",
-        count(each.runs),
-        each.skipped > 0 && h("div.hint", `${count(each.skipped)} skipped`),
-      ),
-      h(
-        "div.actions",
-        action(
-          "Run now",
-          `“${name}” sends its message once, in addition to its scheduled runs.`,
-          "RUN",
-        ),
-        action(paused ? "Resume" : "Pause", `While paused, “${name}” sends no messages.`, "PAUSE", {
-          paused: !paused,
-        }),
-      ),
-    ];
+const idOf = ({ mail_address: address, name }) => `${address} ${name}`;
+
+function whenText({ cron, every, timezone }) {
+  if (cron) return [cron, h("div.hint", `in the schedule's zone, ${timezone || "UTC"}`)];
+  return every ? `every ${seconds(every)}` : "once";
+}
+
+function nextRunView({ paused, next_ms: nextMs }) {
+  if (paused) return badge("paused");
+  return nextMs ? timeText(nextMs) : "–";
+}
+
+function runButton(schedule, refresh) {
+  const { mail_address: address, name } = schedule;
+  const run = async () => {
+    const { task, quarantined } = await client.request(`SCHEDULE.RUN.${address}`, { name });
+    const target = task ? ["task", address, task] : null;
+    ownRuns().set(idOf(schedule), target);
+    if (quarantined) notify("The content policy quarantined the message for review.");
+    else if (task) notify([`“${name}” has opened a task. `, link("See the task", target)]);
+    else notify([`“${name}” has sent its message. `, link("See the mailbox", ["mailbox", address])]);
+    refresh();
+  };
+  const text = `“${name}” sends its message once, in addition to its scheduled runs.`;
+  return askButton("Run now", text, "Run now", run);
+}
+
+function pauseButton({ mail_address: address, name, paused }, refresh) {
+  const verb = paused ? "Resume" : "Pause";
+  return askButton(verb, `While paused, “${name}” sends no messages.`, verb, async () => {
+    await client.request(`SCHEDULE.PAUSE.${address}`, { name, paused: !paused });
+    notify(`“${name}” is ${paused ? "resumed" : "paused"}.`);
+    refresh();
   });
+}
+
+/** By schedule: the page of the task that “Run now” has opened in this tab. The broker keeps only scheduled runs. */
+function ownRuns() {
+  if (!runsByLogin.has(client.credentials)) runsByLogin.set(client.credentials, new Map());
+  return runsByLogin.get(client.credentials);
+}
+
+function ownRunView(schedule) {
+  const target = ownRuns().get(idOf(schedule));
+  return target && h("div", link("See the task of your run", target));
+}
+
+function scheduleTable(schedules, refresh, withMailbox = false) {
+  const rows = schedules.map((each) => [
+    keyed(h("span.name", each.name), idOf(each)),
+    ...(withMailbox
+      ? [link(each.agent || each.mail_address, ["mailbox", each.mail_address], "name")]
+      : []),
+    whenText(each),
+    nextRunView(each),
+    each.last_ms ? ago(each.last_ms) : "–",
+    [outcomeView(each.mail_address, each), ownRunView(each)],
+    h("div", count(each.runs), each.skipped > 0 && h("div.hint", `${count(each.skipped)} skipped`)),
+    h("div.actions", runButton(each, refresh), pauseButton(each, refresh)),
+  ]);
   const columns = [
     "Name",
     ...(withMailbox ? ["Agent or mailbox"] : []),

@@ -1,6 +1,6 @@
 // How far the consumer groups of a cluster are. The meta service knows this also while a shard has no leader.
 import { client, mailboxLink, namesHint, ownPage, page } from "./session.js";
-import { choice, h, link, table } from "./ui.js";
+import { choice, h, keyed, link, table } from "./ui.js";
 
 const ROWS = 200; // with more, the rest is on the next page
 const PRIORITIES = ["critical", "urgent", "normal", "low"];
@@ -24,7 +24,7 @@ export async function offsets({ parts: [filter = "all", first = "0"] }) {
     next = found.next;
   }
   const rows = groups.map((each) => [
-    mailboxLink(each),
+    keyed(h("span", mailboxLink(each)), `${each.id} ${each.group_id}`),
     each.group || `#${each.group_id}`,
     ...PRIORITIES.map((priority) => String(each.offsets[priority] ?? "–")),
     each.leader

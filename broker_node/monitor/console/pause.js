@@ -1,15 +1,15 @@
 // Pauses and resumes the delivery of a mailbox, and says why an agent gets no work.
 import { askButton, notify } from "./dialog.js";
 import { client } from "./session.js";
+import { timeText, ZONE } from "./time.js";
 import { ago, badge, h, link } from "./ui.js";
 
 const FIELDS = [
   { label: "Reason (optional)", name: "reason" },
-  { label: "Resume automatically at (optional)", name: "until", type: "datetime-local" },
+  { label: `Resume automatically at (${ZONE}; optional)`, name: "until", type: "datetime-local" },
 ];
 
-const endOf = (pause) =>
-  pause.until_ms ? new Date(pause.until_ms).toLocaleString() : "somebody resumes it";
+const endOf = (pause) => (pause.until_ms ? timeText(pause.until_ms) : "somebody resumes it");
 
 /** `agent`: an item of AGENT.DISCOVER with `pauses`. */
 export const agentBadges = ({ status, exclusion, delivery_pause: pause }) =>

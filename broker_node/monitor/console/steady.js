@@ -1,35 +1,155 @@
-// Buttons that answer a question take only a click that was aimed at that question.
+// A click, a tap or a key acts only on the control at which it was aimed. If another one has taken
+// that place, the input is refused once, and the person is told.
+import { ACTING, CONTROLS, isBehindDialog, meaningOf } from "./aim.js";
 import { notify } from "./dialog.js";
 
-const SETTLE_MS = 1000; // a person notices within this time that the page has changed
-const MOVED = "The page has just changed, so nothing was sent. Read the question, and click again.";
+const NOTICE_MS = 10_000; // a person can need this long from aiming to acting
+const REACTION_MS = 1000; // even a person who watches the page needs this long to see a change
+const WITHOUT_DIALOG = ".answers button";
+const MOVED = "The page has just changed, so nothing was sent. Read it, and try again.";
+const GONE = "This is not current any more, so nothing was sent.";
 
 const main = document.getElementById("main");
-const places = new WeakMap(); // by bar of buttons: its `top` in the window, and since when it is there
-let drawnHash = null; // of the page that `main` shows
+let seen = new Map(); // by visible control, in the order of the Tab key: {meaning, box, sinceMs}
+let seenScrollY = 0;
+let seenHash = null; // of the page that `main` shows
+let vacated = []; // the places that controls have left: {meaning, box, untilMs, isUnderPointer}
+let tabOrder = null; // as it was before a change: {meanings, focus, focusIndex, untilMs}
+let pointer = null; // of the mouse
+let focused = null; // the control that had the focus last, even if it has left the page
+let used = null; // the control that has acted last
+let input = null; // the latest event of the person
 
-/** `isExpected`: the person has caused the change, by scrolling or by opening a page. */
-function notePlaces(isExpected) {
-  for (const bar of main.querySelectorAll(".answers")) {
-    const { top } = bar.getBoundingClientRect();
-    const known = places.get(bar);
-    if (known && Math.abs(known.top - top) < 2) continue;
-    const sinceMs = isExpected ? (known?.sinceMs ?? -Infinity) : performance.now();
-    places.set(bar, { top, sinceMs });
+const isInside = (point, box) =>
+  point.x >= box.left && point.x <= box.right && point.y >= box.top && point.y <= box.bottom;
+const isSamePlace = (one, other) => Math.hypot(one.x - other.x, one.y - other.y) < 2;
+
+function forgetChanges() {
+  vacated = [];
+  tabOrder = null;
+}
+
+/** `isExpected`: the person has caused the change, for example by scrolling or by opening a page. */
+function look(isExpected) {
+  const before = seen;
+  const controls = [...main.querySelectorAll(CONTROLS)].filter((each) => each.checkVisibility());
+  const byMeaning = Map.groupBy(before.values(), (each) => each.meaning);
+  const stayed = new Set();
+  seen = new Map();
+  for (const control of controls) {
+    const [meaning, box] = [meaningOf(control), control.getBoundingClientRect()];
+    const same = byMeaning.get(meaning)?.find((each) => isSamePlace(each.box, box));
+    const ownMs = before.get(control)?.sinceMs ?? -Infinity;
+    const sinceMs = same?.sinceMs ?? (isExpected ? ownMs : performance.now());
+    seen.set(control, { meaning, box, sinceMs });
+    stayed.add(same);
   }
+  seenScrollY = scrollY;
+  if (isExpected) return;
+  // Nobody aims at a control that has done its work and left.
+  const isSpent = (control) => control === used && !seen.has(control);
+  for (const [control, place] of before)
+    if (!stayed.has(place) && !isSpent(control)) noteVacated(place);
+  if (before.has(focused) && !isSpent(focused) && !isBehindDialog()) noteTabOrder(before);
 }
 
-new MutationObserver(() => {
-  notePlaces(drawnHash !== location.hash);
-  drawnHash = main.hasChildNodes() ? location.hash : null;
-}).observe(main, { childList: true, subtree: true });
-addEventListener("scroll", () => notePlaces(true), { passive: true });
+const isRemembered = (place) => place.isUnderPointer || performance.now() < place.untilMs;
 
-/** Whether this click on a button in `.answers` may answer. A key has `detail` 0, and follows the focus. */
-export function isAimed({ detail: clicks, target }) {
-  if (clicks === 0) return true;
-  if (clicks > 1) return false; // the first click has answered something else, or opened this page
-  const hasSettled = performance.now() - places.get(target.closest(".answers")).sinceMs > SETTLE_MS;
-  if (!hasSettled) notify(MOVED);
-  return hasSettled;
+function noteVacated({ meaning, box }) {
+  const isAiming = !isBehindDialog();
+  vacated.push({
+    meaning,
+    box,
+    untilMs: performance.now() + (isAiming ? NOTICE_MS : REACTION_MS),
+    isUnderPointer: isAiming && pointer !== null && isInside(pointer, box),
+  });
 }
+
+function noteTabOrder(before) {
+  const meanings = [...before.values()].map((each) => each.meaning);
+  const isUnchanged = String(meanings) === String([...seen.values()].map((each) => each.meaning));
+  if (isUnchanged) return;
+  const focusIndex = [...before.keys()].indexOf(focused);
+  const isFocusLost = document.activeElement === main || document.activeElement === document.body;
+  const untilMs = isFocusLost ? Infinity : performance.now() + NOTICE_MS;
+  const isPending = tabOrder !== null && performance.now() < tabOrder.untilMs;
+  const focus = isFocusLost ? null : document.activeElement;
+  if (!isPending || isFocusLost) tabOrder = { meanings, focus, focusIndex, untilMs };
+}
+
+function onChange() {
+  const isOwnDoing = input !== null && input.eventPhase !== Event.NONE;
+  const isNewPage = seenHash !== location.hash;
+  vacated = vacated.filter(isRemembered);
+  if (isNewPage) forgetChanges();
+  look(isNewPage || isOwnDoing);
+  seenHash = main.hasChildNodes() && !main.inert ? location.hash : null;
+}
+
+/** Whether the same keys would have led to another control before the page changed. */
+function isKeyMisled(control) {
+  if (tabOrder === null || performance.now() > tabOrder.untilMs) return false;
+  const { meanings, focus, focusIndex } = tabOrder;
+  const order = [...seen.keys()];
+  if (!seen.has(focus)) return true;
+  const steps = order.indexOf(control) - order.indexOf(focus);
+  return (meanings[focusIndex + steps] ?? meaningOf(control)) !== meaningOf(control);
+}
+
+function isPointerMisled(control, { clientX: x, clientY: y }) {
+  const isFresh = performance.now() - seen.get(control)?.sinceMs < REACTION_MS;
+  if (isFresh && control.matches(WITHOUT_DIALOG)) return true;
+  const meaning = meaningOf(control);
+  return vacated.some(
+    (place) => isRemembered(place) && isInside({ x, y }, place.box) && place.meaning !== meaning,
+  );
+}
+
+/** Why this click must not act; null if it may. A key has `detail` 0, like the click of a script. */
+function refusalOf(event, control) {
+  if (control.closest(".gone")) return GONE;
+  if (event.detail > 0) return isPointerMisled(control, event) ? MOVED : null;
+  return event.isTrusted && isKeyMisled(control) ? MOVED : null;
+}
+
+function onClick(event) {
+  if (observer.takeRecords().length > 0) onChange();
+  input = event;
+  const control = event.target.closest(ACTING);
+  if (!control) return;
+  // The first click of a double click has gone to something else, or has opened this page.
+  const isStray = event.detail > 1 && control !== used;
+  const refusal = refusalOf(event, control);
+  used = refusal || isStray ? null : control;
+  if (event.isTrusted) tabOrder = null;
+  if (used) return;
+  event.preventDefault();
+  event.stopImmediatePropagation();
+  if (!refusal) return;
+  if (refusal === MOVED) forgetChanges();
+  notify(refusal);
+}
+
+const observer = new MutationObserver(onChange);
+observer.observe(main, {
+  subtree: true,
+  childList: true,
+  characterData: true,
+  attributeFilter: ["hidden"],
+});
+main.addEventListener("click", onClick, true);
+main.addEventListener("focusin", ({ target }) => (focused = target));
+for (const type of ["input", "change", "toggle"])
+  main.addEventListener(type, (event) => ((input = event), look(true)), true);
+addEventListener("pointermove", ({ pointerType, clientX: x, clientY: y }) => {
+  pointer = pointerType === "touch" ? null : { x, y };
+  for (const place of vacated) place.isUnderPointer &&= isInside({ x, y }, place.box);
+});
+addEventListener("resize", () => look(true));
+addEventListener("scroll", () => {
+  if (scrollY === seenScrollY) return; // the console has scrolled, to keep something in its place
+  vacated = [];
+  look(true);
+});
+
+export const isAimed = () => true; // TEMPORARY

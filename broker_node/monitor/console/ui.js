@@ -1,5 +1,10 @@
 // Elements, numbers and payloads. All text from clients passes through `visible`, and nothing is ever parsed as HTML.
 import { jsonText } from "./json.js";
+import { fillOnOpen, keyed, merge, noteSlot, whole } from "./merge.js";
+import { timeText } from "./time.js";
+
+export { focusPage } from "./aim.js";
+export { afterMerge, keyed, onPage, whole } from "./merge.js";
 
 // Characters that a reader cannot see, or that change the direction of the text around them.
 // An emoji keeps the selector of its colored form.
@@ -13,13 +18,16 @@ export function h(tag, ...children) {
   const [name, ...classes] = tag.split(".");
   const element = document.createElement(name);
   element.className = classes.join(" ");
-  const given = children
-    .flat(9)
-    .filter((child) => child != null && child !== false && child !== "");
-  element.append(
-    ...given.flatMap((child) => (child instanceof Node ? child : visible(String(child)))),
-  );
+  append(element, children, "");
   return element;
+}
+
+/** An element is known by its `slot`, which stays the same if a child before it is left out. */
+function append(parent, child, slot) {
+  if (child == null || child === false || child === "") return;
+  if (Array.isArray(child)) child.forEach((each, at) => append(parent, each, `${slot}.${at}`));
+  else if (child instanceof Node) parent.append(noteSlot(child, slot));
+  else parent.append(...visible(String(child)));
 }
 
 /** Set properties and ARIA attributes. They are separate from the children, so that no value of a client can become one. */
@@ -30,40 +38,21 @@ export function set(element, properties) {
   return element;
 }
 
-export const focusPage = () => document.getElementById("main").focus({ preventScroll: true });
-
-/** Redraw a part of the page. The focus stays at its place, or else goes to the page. */
-export function keepFocus(part, redraw) {
-  const focusable = () => [...part.querySelectorAll("a, button, summary, input, [tabindex]")];
-  const before = document.activeElement;
-  const index = focusable().indexOf(before);
-  redraw();
-  if (before.isConnected) return;
-  const after = focusable()[index];
-  // A second key press must not start another action.
-  const isAlike = before.matches("button")
-    ? after?.isEqualNode(before)
-    : after?.tagName === before.tagName;
-  if (isAlike) after.focus({ preventScroll: true });
-  if (document.activeElement !== after) focusPage();
-}
-
-/** A part of the page that is replaced only if it changes. So selected text, the focus and opened details stay. */
+/** A part of a page that follows its own state. See merge.js for what an update keeps. */
 export class Place {
   element = h("div");
-  #drawn = null;
 
   constructor(view) {
     this.update(view);
   }
 
   update(view) {
-    const next = h("div", view);
-    if (next.isEqualNode(this.#drawn)) return;
-    this.#drawn = next.cloneNode(true);
-    keepFocus(this.element, () => this.element.replaceChildren(next));
+    merge(this.element, h("div", h("div", view)));
   }
 }
+
+/** Details whose `children()` are made when a person opens them. */
+export const onOpen = (details, children) => fillOnOpen(details, () => h("div", children()));
 
 export const section = (title, ...children) => h("section", h("h2", title), children);
 export const button = (text, onclick, kind = "") =>
@@ -140,7 +129,7 @@ export function elapsed(milliseconds) {
 export function ago(milliseconds) {
   const time = new Date(milliseconds);
   return set(h("time", `${duration((Date.now() - time) / 1000)} ago`), {
-    title: time.toLocaleString(),
+    title: timeText(milliseconds),
   });
 }
 
@@ -167,10 +156,19 @@ export function table(columns, rows, empty = "Nothing here.") {
       row.map((content, index) => cell("td", index, content)),
     ),
   );
-  for (const row of body)
-    [...row.cells].forEach((each, index) => (each.dataset.name = names[index]));
+  for (const row of body) {
+    [...row.cells].forEach((each, index) => {
+      each.dataset.name = names[index];
+      noteSlot(each, names[index]); // a column can come and go
+    });
+    keyed(row, keyIn(row.cells[0]));
+  }
   return h("table", h("thead", h("tr", head)), h("tbody", body));
 }
+
+/** The first cell says what its row is about: by a key, a link or its text. */
+const keyIn = (cell) =>
+  cell.querySelector("[data-key]")?.dataset.key ?? cell.querySelector("a")?.hash ?? cell.textContent;
 
 export const bytesOf = (message) =>
   message.payload_encoding === "base64"
@@ -227,7 +225,7 @@ export function payload(bytes) {
     more.remove();
     view.focus({ preventScroll: true });
   });
-  return h("div", view, more);
+  return whole(h("div", view, more));
 }
 
 /** Any JSON value. */
