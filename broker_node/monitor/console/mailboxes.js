@@ -2,7 +2,7 @@
 import { chatView, isOfConversation } from "./conversation.js";
 import { allSchedules, deliverySections } from "./delivery.js";
 import { sessionList } from "./devices.js";
-import { ask, askButton } from "./dialog.js";
+import { ask, askButton, notify } from "./dialog.js";
 import {
   allOf,
   isDead,
@@ -17,7 +17,7 @@ import {
 import { pauseButton, pauseNotice } from "./pause.js";
 import { Selection } from "./selection.js";
 import { client, collect, findMailboxes, mailboxLink, missingHint, namesHint } from "./session.js";
-import { addressPart, notify, page, searchForm } from "./session.js";
+import { addressPart, page, searchForm } from "./session.js";
 import { isStream, streamFacts, streamList } from "./streams.js";
 import { isCutList, ownMailboxes } from "./tenant.js";
 import { ago, badge, button, bytesOf, choice, count, duration } from "./ui.js";
