@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import unicodedata
 from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -17,7 +18,7 @@ from mq9.errors import Mq9Error
 class MailboxFilter(msgspec.Struct, array_like=True):
     """The filter of a list. Brokers send it to each other: append fields with defaults."""
 
-    text: str = ""  # A part of the address, in the form of `str.casefold`.
+    text: str = ""  # A part of the address or the agent's name, in the form of `str.casefold`.
     is_of_all: bool = False  # Include private mailboxes; see search.py.
     # With `is_of_all`: only mailboxes with a task in one of these states.
     task_states: frozenset[str] = frozenset()
@@ -30,6 +31,15 @@ class MailboxFilter(msgspec.Struct, array_like=True):
     def has_text(self, address: bytes) -> bool:
         """Whether the address contains the text."""
         return self.text in address.decode("utf-8", "replace").casefold()
+
+    def names_agent(self, agent: str) -> bool:
+        """Whether the name of an agent contains the text. Its address has only Latin letters."""
+        return bool(agent) and _dotted(self.text) in _dotted(agent)
+
+
+def _dotted(text: str) -> str:
+    """Return the text in the form in which names compare. A space equals the dot of an address."""
+    return ".".join(unicodedata.normalize("NFC", text.casefold()).split())
 
 
 class Page(NamedTuple):

@@ -159,11 +159,13 @@ class AckRequest(msgspec.Struct, forbid_unknown_fields=True):
     at: float | None = None  # instead of `delay`: seconds since 1970
     outcome: str | None = None
     reason: str | None = None
+    raised: bool | None = None  # for `release`: `reason` has the text of an exception
     traceback: str | None = None
     fence: str | None = None
     ack_wait_ms: int | None = None
     sends: list[SendItem] | None = None
     allow_new: bool | None = None  # a redrive may open a new task for a dead letter
+    fallback_group: str | None = None  # gets a dead letter whose own group is unknown or gone
     mailbox_id: int = 0  # only the protocols of the broker know it: see `FeedFetch`
 
 
@@ -276,7 +278,7 @@ class TaskUpdateRequest(msgspec.Struct, forbid_unknown_fields=True):
     free: FreeRequest | None = None
     question_key: str | None = None
     stopping: bool | None = None
-    raised: bool | None = None  # `reason` is an exception
+    raised: bool | None = None  # the reason, also of `pause`, has the text of an exception
     traceback: str | None = None
     sends: list[SendItem] | None = None
     ack_wait_ms: int | None = None
@@ -303,6 +305,7 @@ class TaskFilter(msgspec.Struct, forbid_unknown_fields=True):
     error: str | None = None
     error_group: str | None = None
     warnings: bool | None = None  # true: only tasks with replay warnings
+    worker: str | None = None  # the name of the worker of the latest attempt
 
 
 class TaskListRequest(TaskFilter):
@@ -322,11 +325,22 @@ class TaskCountRequest(msgspec.Struct, forbid_unknown_fields=True):
     after: str | None = None
 
 
+class SeenTask(msgspec.Struct, forbid_unknown_fields=True):
+    """A task as a list or a dry run has shown it. A later task can reuse its id."""
+
+    task: Annotated[str, msgspec.Meta(pattern="^[A-Za-z0-9_-]{1,64}$")]
+    generation: Count
+    created_ms: Count
+    retries: Count = 0
+
+
 class TaskBulkRequest(TaskCountRequest, kw_only=True):
     """The body of TASK.BULK. `rate` is in tasks per second."""
 
     action: Literal["retry", "cancel", "resume", "delete", "accept", "run"]
     dry_run: bool | None = None
+    with_tasks: bool | None = None  # a dry run also lists the tasks that it counts
+    tasks: list[SeenTask] | None = None  # the action applies to no other task
     rate: Annotated[float, msgspec.Meta(ge=0.0001, le=1e9)] | None = None
     from_step: str | None = None
     reason: str | None = None
@@ -343,6 +357,8 @@ class QueryRequest(msgspec.Struct, forbid_unknown_fields=True):
     encoding: str | UnsetType | None = UNSET
     paged: bool | UnsetType | None = UNSET
     end_id: int | UnsetType | None = UNSET
+    # mq9 extension: in place of messages, the reply says what has become of these letters
+    outcomes_of: Annotated[list[Count], msgspec.Meta(max_length=1000)] | None = None
 
 
 class ListRequest(msgspec.Struct, forbid_unknown_fields=True):

@@ -8,10 +8,15 @@ time before anything changes. A task that the operation has changed is not selec
 With `key_limit`, retries must enter the mailbox in the order of submission, which no index has. A
 walk through all matches then collects the oldest ones in a queue in the cursor. When these are
 done, the next walk begins.
+
+A person who confirms a number means the tasks that were counted, and no time can describe these:
+an open task keeps changing, and its reason to wait changes without a trace. So a dry run can list
+its tasks, and a request with `tasks` changes only those, in the given order (`_change_seen`).
 """
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Generator
 from itertools import islice
 from typing import Annotated, Any, Final, NamedTuple
@@ -20,6 +25,7 @@ import msgspec
 
 from broker_node.access.control import Need
 from broker_node.base.scans import Scan
+from broker_node.commands.actors import actor_of
 from broker_node.commands.content import screen_reason
 from broker_node.commands.cursors import decode_cursor, encode_cursor
 from broker_node.commands.handlers.task_delete import delete
@@ -28,7 +34,7 @@ from broker_node.commands.request import Permission, Request
 from broker_node.mailbox.audit_log import name_of
 from broker_node.mailbox.reports.task_search import CHUNK_ROWS, TaskSearch, check_times
 from broker_node.mailbox.state.task_record import Task
-from mq9.common.base.clock import shown_ms
+from mq9.common.base.clock import Clock, shown_ms
 from mq9.common.config.features import REPAIRS, TASK_LABELS
 from mq9.common.config.limits import (
     BULK_BATCH_TASKS,
@@ -40,7 +46,7 @@ from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.protocol.reason import short_reason
 from mq9.protocol.repairs import ACCEPT, DECISIONS, RUN
 from mq9.protocol.replies import success
-from mq9.protocol.requests import Count, TaskBulkRequest, decode
+from mq9.protocol.requests import Count, SeenTask, TaskBulkRequest, decode
 from mq9.protocol.task_states import ENDED, ENDED_WITHOUT_RESULT, TaskState
 
 _ROWS_PER_CHANGE: Final = 40  # The work that one changed task counts in the queue of scans.
@@ -48,6 +54,8 @@ _BATCHES_PER_S: Final = 10  # An operation with a rate limit spreads it over thi
 # The queue has one entry for this many bytes of the payload limit. It thus takes about a quarter
 # of a request.
 _PAYLOAD_BYTES_PER_ENTRY: Final = 256
+_DELETED: Final = "deleted"  # In `skipped`, it stands for the state of a task that is gone.
+_CHANGE_ID_BYTES: Final = 16
 
 # A scan that returns whether another request must follow.
 _Phase = Generator[int | NotLoaded, None, bool]
@@ -101,6 +109,13 @@ class _Cursor(msgspec.Struct, array_like=True):
     failed: Count = 0
     failures: list[dict[str, str]] = []
     queue: _Queue | None = None  # It is None if the order does not matter.
+    skipped: dict[str, Count] = {}  # By their present state, the `tasks` that had changed.
+    acted_first: list[str] = []  # The users who had changed them.
+
+    @property
+    def handled(self) -> int:
+        """How many of the request's `tasks` have an outcome."""
+        return self.done + self.failed + sum(self.skipped.values())
 
 
 class _RawBody(msgspec.Struct):
@@ -114,7 +129,7 @@ _raw_decoder: Final = msgspec.json.Decoder(_RawBody)
 
 
 def handle(request: Request) -> None:
-    """Reply: `{error, total, done, failed, failures, pause_ms, started_ms?, next?}`."""
+    """Reply: `{error, total, done, failed, failures, pause_ms, next?}`, and `_extra_fields`."""
     body, mailbox = decode(_decoder, request.payload), request.mailbox()
     request.partition.check_level(TASK_LABELS, "bulk operations")
     if body.action in DECISIONS:
@@ -131,7 +146,7 @@ def handle(request: Request) -> None:
 
 def _check_body(body: TaskBulkRequest, raw_filters: dict[str, Any]) -> None:
     """Reject empty filters, because an unset variable in a script must not select more tasks."""
-    if not raw_filters:
+    if not raw_filters and body.tasks is None:
         raise error("INVALID_REQUEST", reason="a bulk operation needs at least one filter")
     for name, value in raw_filters.items():
         values = value if isinstance(value, list) else [value]
@@ -141,13 +156,21 @@ def _check_body(body: TaskBulkRequest, raw_filters: dict[str, Any]) -> None:
     check_times(body.filter)
     if body.from_step is not None and body.action != "retry":
         raise error("INVALID_REQUEST", reason="from_step needs the action retry")
+    if body.with_tasks and not body.dry_run:
+        raise error("INVALID_REQUEST", reason="with_tasks needs dry_run")
+    if body.tasks is None:
+        return
+    if body.dry_run:
+        raise error("INVALID_REQUEST", reason="a dry run takes no tasks")
+    if len({each.task for each in body.tasks}) < len(body.tasks):
+        raise error("INVALID_REQUEST", reason="tasks names a task twice")
 
 
 def _states_of(body: TaskBulkRequest) -> frozenset[TaskState]:
     """Return the states of the tasks to which the action applies."""
     states, wanted = _ACTIONS[body.action].states, body.filter
     # Somebody has stopped a canceled task on purpose, so a retry must name its state or its id.
-    is_explicit = wanted.state or wanted.id or wanted.msg_id
+    is_explicit = wanted.state or wanted.id or wanted.msg_id or body.tasks
     if body.action == "retry" and not is_explicit:
         return states - {TaskState.CANCELED}
     return states
@@ -156,6 +179,17 @@ def _states_of(body: TaskBulkRequest) -> frozenset[TaskState]:
 def _entry_of(task: Task) -> _Entry:
     _, msg_id = task.record.first_message or (0, 0)
     return _Entry(task.record.created_ms, msg_id, task.id)
+
+
+def _listed(task: Task, clock: Clock) -> dict[str, object]:
+    """Return the fields of a `SeenTask`, and what orders the tasks of one millisecond."""
+    return {
+        "task": task.id.decode(),
+        "generation": task.record.generation,
+        "retries": task.record.retries,
+        "created_ms": shown_ms(clock, task.record.created_ms),
+        "input_id": _entry_of(task).msg_id,
+    }
 
 
 class _Batch:
@@ -173,23 +207,26 @@ class _Batch:
         )
         self._search.states &= _states_of(body)
         self._search.is_exhaustive = True
-        self._search.needs_whole_id = True
+        # The beginning of an id selects no task by surprise if the client sees each one.
+        self._search.needs_whole_id = not body.with_tasks and body.tasks is None
+        self._counted: list[dict[str, object]] = []  # The `tasks` of the reply.
         self._commit_results: list[Mq9Error | None] = []
 
     def run(self) -> Scan:
         """Do the next phase of the operation, and reply once its changes are durable."""
         cursor, body = self._cursor, self._body
         done_before = cursor.done
-        if body.dry_run or not cursor.is_counted:
+        if body.tasks is not None:
+            has_more = yield from self._change_seen(body.tasks)
+        elif body.dry_run or not cursor.is_counted:
             has_more = yield from self._count()
         elif cursor.queue is not None:
             has_more = yield from self._change_oldest(cursor.queue)
         else:
             has_more = yield from self._change_next()
-        more: dict[str, object] = {"next": encode_cursor(cursor)} if has_more else {}
-        if body.action in DECISIONS:
-            # As the filter `until`, it limits a later operation to the pauses that this one saw.
-            more["started_ms"] = shown_ms(self._request.partition.clock, cursor.started_ms)
+        more = self._extra_fields()
+        if has_more:
+            more["next"] = encode_cursor(cursor)
         reply = success(
             total=cursor.total,
             done=cursor.done,
@@ -203,6 +240,19 @@ class _Batch:
         else:
             self._request.end_execution()
         self._request.mailbox().backend.commit.then(self._on_durable, reply)
+
+    def _extra_fields(self) -> dict[str, object]:
+        """Return the fields that only some operations have in their replies."""
+        cursor, body = self._cursor, self._body
+        fields: dict[str, object] = {}
+        if body.action in DECISIONS:
+            # As the filter `until`, it limits a later operation to the pauses that this one saw.
+            fields["started_ms"] = shown_ms(self._request.partition.clock, cursor.started_ms)
+        if body.with_tasks:
+            fields["tasks"] = self._counted
+        if body.tasks is not None:
+            fields |= {"skipped": cursor.skipped, "acted_first": cursor.acted_first}
+        return fields
 
     def _on_durable(self, failure: Mq9Error | None, reply: bytes) -> None:
         first_failure = next(filter(None, self._commit_results), failure)
@@ -229,13 +279,13 @@ class _Batch:
         has_ended_since = record.state in ENDED and record.updated_ms > self._cursor.started_ms
         return not (is_by_outcome and has_ended_since)
 
-    def _select(self, limit: int | None) -> Generator[int, None, list[_Entry]]:
+    def _select(self, limit: int | None) -> Generator[int, None, list[Task]]:
         """Continue the walk, and return its next tasks. At its end, rewind the cursor."""
-        found: list[_Entry] = []
+        found: list[Task] = []
         for _ in range(TASK_SEARCH_CHUNKS):
             tasks = filter(self._is_selected, self._search.next_tasks(self._request.mailbox()))
             missing = None if limit is None else limit - len(found)
-            found += map(_entry_of, islice(tasks, missing))
+            found += islice(tasks, missing)
             yield CHUNK_ROWS
             if self._search.has_ended or len(found) == limit:
                 break
@@ -245,7 +295,11 @@ class _Batch:
     def _count(self) -> _Phase:
         """Add the next matches to the total."""
         cursor = self._cursor
-        found = yield from self._select(None)
+        if self._body.with_tasks:
+            found = yield from self._select(self._page_size())
+            self._counted = [_listed(task, self._request.partition.clock) for task in found]
+        else:
+            found = yield from self._select(None)
         cursor.total += len(found)
         cursor.is_counted = self._search.has_ended
         if not cursor.is_counted:
@@ -255,7 +309,7 @@ class _Batch:
     def _change_next(self) -> _Phase:
         """Change the next batch in the order of the walk."""
         batch = yield from self._select(self._batch_size())
-        yield from self._change_all(batch)
+        yield from self._change_all([_entry_of(task) for task in batch])
         return not self._search.has_ended
 
     def _change_oldest(self, queue: _Queue) -> _Phase:
@@ -276,16 +330,18 @@ class _Batch:
 
     def _fill(self, queue: _Queue) -> Scan:
         """Continue the walk, and keep its oldest tasks that follow the previous queue."""
-        capacity = min(
-            self._request.broker.settings.max_payload // _PAYLOAD_BYTES_PER_ENTRY + 1,
-            BULK_QUEUE_TASKS,
-        )
+        capacity = self._page_size()
         selected = yield from self._select(None)
-        remaining = [entry for entry in selected if entry > queue.last]
+        remaining = [entry for entry in map(_entry_of, selected) if entry > queue.last]
         entries = sorted(queue.entries + remaining)
         queue.entries = entries[:capacity]
         queue.is_filled = self._search.has_ended
         queue.has_overflowed |= len(entries) > capacity
+
+    def _page_size(self) -> int:
+        """Return how many tasks a cursor or a reply names at most."""
+        fitting = self._request.broker.settings.max_payload // _PAYLOAD_BYTES_PER_ENTRY + 1
+        return min(fitting, BULK_QUEUE_TASKS)
 
     def _batch_size(self) -> int:
         rate = self._body.rate
@@ -295,28 +351,109 @@ class _Batch:
 
     def _change_all(self, batch: list[_Entry]) -> Scan:
         """Apply the action to each task, and count the successes and failures."""
-        cursor = self._cursor
-        for _, msg_id, task_id in batch:
+        for _, _, task_id in batch:
             yield _ROWS_PER_CHANGE
             mailbox = self._request.mailbox()
             # The task may have changed since the search.
             task = self._tasks.store.find(mailbox, task_id)
             if task is None or not self._is_selected(task):
                 continue
-            if not self._search.matches(mailbox, task):
-                continue
-            try:
-                yield from self._change(task)
+            if self._search.matches(mailbox, task):
+                yield from self._try_change(task)
+
+    def _change_seen(self, tasks: list[SeenTask]) -> _Phase:
+        """Give the next batch of the request's tasks an outcome: done, failed or skipped."""
+        cursor = self._cursor
+        cursor.total = len(tasks)
+        for seen in tasks[cursor.handled : cursor.handled + self._batch_size()]:
+            yield _ROWS_PER_CHANGE
+            mailbox, change_id = self._request.mailbox(), self._change_id(seen)
+            if change_id and self._request.partition.writer.ids.find(mailbox, change_id):
                 cursor.done += 1
-                self._audit(task_id, msg_id)
-            except NotLoaded:
-                raise  # The broker repeats the request when the data is loaded.
-            except Mq9Error as failure:
-                cursor.failed += 1
-                if len(cursor.failures) < BULK_FAILURES_SHOWN:
-                    cursor.failures.append(
-                        {"task": task_id.decode(), "code": failure.code, "error": failure.text}
-                    )
+                continue
+            task = self._tasks.store.find(mailbox, seen.task.encode())
+            if task is None or self._is_gone(task, seen):
+                self._skip(_DELETED)
+            elif not self._is_as_seen(task, seen):
+                self._skip(task.record.state)
+                self._note_actor(task, seen)
+            elif (yield from self._try_change(task)) and change_id:
+                self._remember(change_id)
+        return cursor.handled < cursor.total
+
+    def _is_gone(self, task: Task, seen: SeenTask) -> bool:
+        """Return whether the task is being deleted, or has only the id of the one that was seen."""
+        created_ms = shown_ms(self._request.partition.clock, task.record.created_ms)
+        return task.record.erase_after is not None or created_ms != seen.created_ms
+
+    def _is_as_seen(self, task: Task, seen: SeenTask) -> bool:
+        """Return whether the action still means what it meant when the client saw the task."""
+        record, action = task.record, self._body.action
+        # An open task has new events all the time, so its cancellation refers to a whole run.
+        # The other actions refer to one failure, result or pause.
+        if record.retries != seen.retries:
+            return False
+        if action != "cancel" and record.generation != seen.generation:
+            return False
+        needs_pause = action == "resume" or action in DECISIONS
+        if needs_pause and record.pause is None:
+            return False
+        return self._search.matches(self._request.mailbox(), task)
+
+    def _change_id(self, seen: SeenTask) -> bytes:
+        """Return the idempotency id of one change, or empty if the request has no id.
+
+        A batch can take several commits. Without these ids, its repetition after a failover would
+        take its own changes for those of another client.
+        """
+        request_id = self._request.request_id()
+        if not request_id:
+            return b""
+        change = msgspec.msgpack.encode((request_id, self._body.action, seen))
+        return self._request.owned_id(hashlib.sha256(change).digest()[:_CHANGE_ID_BYTES])
+
+    def _remember(self, change_id: bytes) -> None:
+        """Add the id to the open commit, which has the change."""
+        partition = self._request.partition
+        expires_ms = partition.clock.wall_ms() + partition.writer.dedup_window_ms
+        partition.writer.ids.stage(self._request.mailbox(), change_id, 0, expires_ms)
+
+    def _skip(self, state: str) -> None:
+        skipped = self._cursor.skipped
+        skipped[state] = skipped.get(state, 0) + 1
+
+    def _note_actor(self, task: Task, seen: SeenTask) -> None:
+        """Name the user who has changed a skipped task, if its events do.
+
+        A retry or a decision is the first event after the one that was seen, and a cancellation
+        is the last one.
+        """
+        names, latest = self._cursor.acted_first, task.record.generation
+        if latest <= seen.generation:
+            return
+        for generation in (seen.generation + 1, latest):
+            event = self._tasks.store.read_event(self._request.mailbox(), task.id, generation)
+            name = "" if event is None else event.by
+            if name and name not in names and len(names) < BULK_FAILURES_SHOWN:
+                names.append(name)
+
+    def _try_change(self, task: Task) -> Generator[int | NotLoaded, None, bool]:
+        """Apply the action, count the success or the failure, and return whether it succeeded."""
+        cursor, entry = self._cursor, _entry_of(task)
+        try:
+            yield from self._change(task)
+        except NotLoaded:
+            raise  # The broker repeats the request when the data is loaded.
+        except Mq9Error as failure:
+            cursor.failed += 1
+            if len(cursor.failures) < BULK_FAILURES_SHOWN:
+                cursor.failures.append(
+                    {"task": task.id.decode(), "code": failure.code, "error": failure.text}
+                )
+            return False
+        cursor.done += 1
+        self._audit(task.id, entry.msg_id)
+        return True
 
     def _audit(self, task_id: bytes, msg_id: int) -> None:
         """Add an event for a changed task. That of the request can be in an earlier commit."""
@@ -331,19 +468,24 @@ class _Batch:
 
     def _change(self, task: Task) -> Scan:
         request, body, done = self._request, self._body, self._commit_results.append
+        actor = actor_of(request)
         if body.action == "retry":
             yield from retry(request, task.id, body.from_step, done)
         elif body.action == "delete":
             yield from delete(request, task.id, done)
         elif body.action == "cancel":
-            self._tasks.cancel(request.mailbox(), task.id, body.reason or "", done)
+            self._tasks.cancel(request.mailbox(), task.id, body.reason or "", done, by=actor)
         else:
             mailbox = request.mailbox()
             with mailbox.backend.commit.atomic():
                 if body.action == "resume":
-                    self._tasks.versions.resume(mailbox, task.id)
+                    self._tasks.versions.resume(mailbox, task.id, by=actor)
                 else:
                     self._tasks.decisions.decide(
-                        mailbox, task.id, body.action, if_generation=task.record.generation
+                        mailbox,
+                        task.id,
+                        body.action,
+                        if_generation=task.record.generation,
+                        by=actor,
                     )
                 mailbox.after_ack_commit(done)

@@ -129,7 +129,7 @@ def _list(request: Request, mailbox: Mailbox, body: TaskListRequest, search: Tas
         reasons = (
             WaitExplainer(partition, mailbox, is_receiver=True) if body.why and tasks else None
         )
-        found += [_entry(partition, mailbox, task, reasons) for task in tasks]
+        found += [_entry(partition, mailbox, task, reasons) | _worker(body, task) for task in tasks]
         yield CHUNK_ROWS
         if search.has_ended or len(found) == limit:
             break
@@ -147,9 +147,16 @@ def _entry(
     entry = describe_task(task.id, task.record, partition.clock)
     if reasons is None:
         return entry
+    if task.record.retries:
+        entry["retries"] = task.record.retries  # TASK.BULK takes it with its `tasks`.
     if preview := _preview(partition, mailbox, task):
         entry["input_preview"] = preview
     return entry | reasons.fields(task)
+
+
+def _worker(body: TaskListRequest, task: Task) -> dict[str, str]:
+    """Confirm the filter `worker`, which a broker of release 0.11 ignores."""
+    return {} if body.worker is None else {"worker": task.record.attempts[-1].worker}
 
 
 def _preview(partition: Partition, mailbox: Mailbox, task: Task) -> str:

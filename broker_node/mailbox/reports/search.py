@@ -1,4 +1,4 @@
-"""Searches all mailboxes of a partition, even private ones, by address or by task states.
+"""Searches all mailboxes of a partition, even private ones, by name or by task states.
 
 There is no index: the search reads the rows of the mailboxes, or those of the tasks, in the order
 of the mailbox ids. So its positions contain no address. One page reads a limited number of rows,
@@ -14,7 +14,7 @@ from collections.abc import Callable, Generator
 from typing import Any, Final, Protocol
 
 from broker_node.mailbox.listing import MailboxFilter, Page
-from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.mailboxes import Mailboxes, read_definition
 from broker_node.mailbox.model import HIDDEN_PREFIX, INTERNAL_PREFIX, Mailbox, StorageBackend
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reports.description import describe, describing_rows
@@ -91,7 +91,7 @@ def _find_among_all(
                     session = partition.search_hidden(unpack_state(*row).address, search.has_text)
                     is_candidate = bool(session)
                 else:
-                    session, is_candidate = {}, _is_match(row, search)
+                    session, is_candidate = {}, _is_match(backend, row, search)
                 if not is_candidate:
                     continue
                 after = row[0][:_ID_BYTES] + _AFTER_ALL_ROWS
@@ -126,9 +126,10 @@ def _is_listed(mailbox: Mailbox, page: Page, search: MailboxFilter, *, is_of_hid
     is_index_asked = search.has_questions and mailbox.definition.has_question_index
     if is_index_asked and not asking_tasks(mailbox, b"", 1):
         return False
-    return is_of_hidden or (
-        mailbox.address.startswith(page.prefix) and search.has_text(mailbox.address)
-    )
+    if is_of_hidden:
+        return True
+    has_text = search.has_text(mailbox.address) or search.names_agent(mailbox.definition.agent)
+    return has_text and mailbox.address.startswith(page.prefix)
 
 
 def _has(
@@ -151,11 +152,15 @@ def _describe(partition: Partition, mailbox: Mailbox, having: str) -> dict[str, 
     return fields
 
 
-def _is_match(row: Row, search: MailboxFilter) -> bool:
-    """Check the conditions that the row alone decides, to avoid loading every mailbox."""
+def _is_match(backend: StorageBackend, row: Row, search: MailboxFilter) -> bool:
+    """Check the conditions that the stored rows decide, to avoid loading every mailbox."""
     if search.task_states:
         return verified_payload(*row).decode() in search.task_states
-    return search.has_text(unpack_state(*row).address)
+    address = unpack_state(*row).address
+    if search.has_text(address):
+        return True
+    definition = read_definition(backend, address)
+    return definition is not None and search.names_agent(definition.agent)
 
 
 def _live_mailbox(mailboxes: Mailboxes, backend: StorageBackend, number: int) -> Mailbox | None:

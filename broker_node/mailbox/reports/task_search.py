@@ -52,6 +52,8 @@ _TIME_MIN_MS: Final = 10**12  # The year 2001. A smaller number is probably mean
 # A status code with its label, such as "HTTP 503" or "errno=2".
 _STATUS: Final = r"[a-z_]{0,32}(?:http(?:/[\d.]{1,3})?|status|code|errno|error)\W{1,3}\d{1,3}\b"
 _WORDS: Final = re.compile(rf"(?i)({_STATUS})|[\w@-]++(?>\.[\w@-]++)*+")
+# An HTTP error status, as a word of its own: not the end of "#503", "orders/503" or "1,503".
+_HTTP_ERROR: Final = re.compile(r"""(?<![^\s(\[{"'=:])[45]\d\d(?![\w@/%-]|[.,]\w)""")
 _is_variable: Final = re.compile(r"[\d@]").search
 
 # A position, and the id of a task that may match. The id is empty if the row cannot match.
@@ -61,7 +63,7 @@ Row = tuple[bytes, bytes]
 def parse_states(state: list[str] | str | None) -> frozenset[str]:
     """Return the states that a request names, or else all. Raises INVALID_REQUEST."""
     names = [state] if isinstance(state, str) else state or list(TaskState)
-    states = frozenset(names)
+    states = frozenset(name.lower() for name in names)
     if _OPEN in states:
         states = states - {_OPEN} | (frozenset(TaskState) - ENDED)
     if not states <= frozenset(TaskState):
@@ -73,15 +75,20 @@ def parse_states(state: list[str] | str | None) -> frozenset[str]:
 def error_group(reason: str) -> str:
     """Return the text under which similar errors are grouped.
 
-    It is the first line, with `*` for each number, id and e-mail address. Status codes and the
-    names of exceptions stay.
+    It is the first line, with `*` for each number, id and e-mail address. The names of exceptions
+    stay, and so do codes with a label. Unless one of these is an HTTP error status, each number
+    from 400 to 599 may be one, and stays too. An id in this range then gets a group of its own,
+    which is harmless, whereas one group for 402 and 503 invites the retry of a refused payment.
     """
+    first_line = reason.strip().partition("\n")[0]
+    codes = (word[1] for word in _WORDS.finditer(first_line) if word[1])
+    names_status = any(map(_HTTP_ERROR.search, codes))
 
     def masked(word: re.Match[str]) -> str:
-        stays = word[1] or word[0].endswith(("Error", "Exception")) or not _is_variable(word[0])
-        return word[0] if stays else "*"
+        may_be_status = not names_status and _HTTP_ERROR.match(first_line, word.start())
+        is_name = word[0].endswith(("Error", "Exception")) or not _is_variable(word[0])
+        return word[0] if word[1] or may_be_status or is_name else "*"
 
-    first_line = reason.strip().partition("\n")[0]
     return _WORDS.sub(masked, first_line)[:_GROUP_CHARS].strip() or _NO_REASON
 
 
@@ -142,10 +149,12 @@ class TaskSearch:
         )
         self._tags = _parse_tags(wanted.tags)
         self._error = (wanted.error or "").strip().casefold()
+        self._waiting = (wanted.waiting or "").lower()
+        self._worker = None if wanted.worker is None else wanted.worker.strip().casefold()
         self._since_ms = self._time(wanted.since, 0)
         self._until_ms = self._time(wanted.until, 1 << 62)
         if wanted.waiting:
-            if wanted.waiting not in CODES:
+            if self._waiting not in CODES:
                 raise error("INVALID_REQUEST", reason=f"waiting must be one of {', '.join(CODES)}")
             self.states -= ENDED
         check_warnings(wanted, partition.mailboxes.owner.feature_level)
@@ -196,14 +205,14 @@ class TaskSearch:
             return False
         if wanted.session and wanted.session.encode() != record.opening.session:
             return False
-        if not (self._has_labels(task) and self._has_error(record)):
+        if not (self._has_labels(task) and self._has_error(record) and self._has_worker(record)):
             return False
         if wanted.key and wanted.key != fair_key_of(self._partition, mailbox, task):
             return False
         if not wanted.waiting:
             return True
         reason = (reasons or WaitExplainer(self._partition, mailbox, is_receiver=True)).of(task)
-        return reason is not None and reason["code"] == wanted.waiting
+        return reason is not None and reason["code"] == self._waiting
 
     def _has_labels(self, task: Task) -> bool:
         """Whether the task matches the filters for tags, msg_id and id."""
@@ -218,6 +227,11 @@ class TaskSearch:
             return True
         # The filter `id` can also name a task by its msg_id.
         return bool(labels.msg_id) and normalized_label(self._id) == normalized_label(labels.msg_id)
+
+    def _has_worker(self, record: TaskRecord) -> bool:
+        if self._worker is None:
+            return True
+        return bool(record.attempts) and record.attempts[-1].worker.casefold() == self._worker
 
     def _has_error(self, record: TaskRecord) -> bool:
         group = self._wanted.error_group

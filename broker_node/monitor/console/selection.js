@@ -1,8 +1,9 @@
 // Check boxes for the rows of a list, and buttons that do the same thing for all selected rows.
 import { ask, notify } from "./dialog.js";
-import { button, count, h, plural, set } from "./ui.js";
+import { afterMerge, button, count, h, onPage, plural, set } from "./ui.js";
 
 const AT_ONCE = 20; // requests that run together
+const REASONS_SHOWN = 8;
 
 /** Run `action` for all items, some at a time. Returns the results in the same order. */
 export async function forEach(items, action) {
@@ -30,21 +31,31 @@ export class Outcome {
     this.failures.set(text, (this.failures.get(text) ?? 0) + times);
   }
 
+  /** What has been done, and why the others have not. */
+  text(noun, participle) {
+    const failures = [...this.failures].sort(([, one], [, other]) => other - one);
+    const others = failures.splice(REASONS_SHOWN).reduce((all, [, times]) => all + times, 0);
+    if (others) failures.push(["other reasons", others]);
+    const reasons = failures.map(([reason, times]) => `${count(times)} not ${participle}: ${reason}`);
+    return [`${plural(this.done, noun)} ${participle}.`, ...reasons].join("\n");
+  }
+
   /** Tell the result: report("task", "answered"). Throws an error with the reasons if something has failed. */
   report(noun, participle) {
-    const text = `${plural(this.done, noun)} ${participle}.`;
-    if (!this.failures.size) return notify(text);
-    const reasons = [...this.failures]
-      .slice(0, 5)
-      .map(([reason, times]) => `${count(times)} not ${participle}: ${reason}`);
-    throw new Error([text, ...reasons].join("\n"));
+    const text = this.text(noun, participle);
+    if (this.failures.size) throw new Error(text);
+    notify(text);
   }
 }
 
+/** Each drawing of a page has its own. The check boxes that count are those that stand in the page. */
 export class Selection {
   #boxes = new Map(); // the item of each check box
   #buttons = []; // each with the function that says for which items it is
-  #all = set(h("input"), { type: "checkbox", onchange: () => this.#selectAll() });
+  #all = set(h("input"), {
+    type: "checkbox",
+    onchange: ({ target }) => this.#check(target.checked),
+  });
   #label = h("span");
   #text;
 
@@ -64,43 +75,42 @@ export class Selection {
   }
 
   get #items() {
-    return [...this.#boxes].filter(([box]) => box.checked).map(([, item]) => item);
+    return [...this.#boxes].filter(([box]) => onPage(box).checked).map(([, item]) => item);
   }
 
   /** A button for the selected items that are `suitable`. `dialog(items)` returns the arguments of `ask`. */
   action(text, dialog, { kind = "", suitable = () => true } = {}) {
     if (![...this.#boxes.values()].some(suitable)) return;
-    this.#buttons.push([
-      set(
-        button(text, () => ask(...dialog(this.#items.filter(suitable))), kind),
-        { disabled: true },
-      ),
-      suitable,
-    ]);
+    const open = () => {
+      const [title, explanation, fields, verb, run, ...rest] = dialog(this.#items.filter(suitable));
+      const runAndClear = async (values) => {
+        await run(values);
+        this.#check(false);
+      };
+      ask(title, explanation, fields, verb, runAndClear, ...rest);
+    };
+    this.#buttons.push([set(button(text, open, kind), { disabled: true }), suitable]);
   }
 
   /** The buttons, and a check box for all items. Nothing if there is no action. */
   bar() {
-    return (
-      this.#buttons.length > 0 &&
-      h(
-        "div.bar.selection",
-        h("label", this.#all, this.#label),
-        this.#buttons.map(([each]) => each),
-      )
-    );
+    if (!this.#buttons.length) return false;
+    const buttons = this.#buttons.map(([each]) => each);
+    const bar = h("div.bar.selection", h("label", this.#all, this.#label), buttons);
+    return afterMerge(bar, () => this.#update());
   }
 
-  #selectAll() {
-    for (const box of this.#boxes.keys()) box.checked = this.#all.checked;
+  #check(isChecked) {
+    for (const box of this.#boxes.keys()) onPage(box).checked = isChecked;
     this.#update();
   }
 
   #update() {
     const items = this.#items;
-    this.#all.checked = items.length === this.#boxes.size;
-    this.#all.indeterminate = items.length > 0 && !this.#all.checked;
-    this.#label.textContent = items.length ? `${count(items.length)} selected` : this.#text;
-    for (const [each, suitable] of this.#buttons) each.disabled = !items.some(suitable);
+    const all = onPage(this.#all);
+    all.checked = items.length === this.#boxes.size;
+    all.indeterminate = items.length > 0 && !all.checked;
+    onPage(this.#label).textContent = items.length ? `${count(items.length)} selected` : this.#text;
+    for (const [each, suitable] of this.#buttons) onPage(each).disabled = !items.some(suitable);
   }
 }

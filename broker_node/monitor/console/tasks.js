@@ -1,4 +1,7 @@
-// Lists of the tasks of one mailbox or of all, the search for tasks, and what a person can do with them.
+// Lists of the tasks of one mailbox or of all, and what a person can do with them.
+import { dialogFor } from "./bulk.js";
+import { compensationBadge } from "./compensation.js";
+import { Filters } from "./filters.js";
 import {
   answerButtons,
   answerFields,
@@ -14,36 +17,17 @@ import {
 } from "./questions.js";
 import { forEach, Outcome, Selection } from "./selection.js";
 import { addressOf, client, collect, findMailboxes, nameOf, namesHint, unless } from "./session.js";
-import { ASKING, ENDED } from "./states.js";
+import { ENDED } from "./states.js";
+import { withLocalTimes } from "./time.js";
 import { totalsView } from "./totals.js";
-import { ago, badge, choice, count, h, link, linkTo, plural, set, table } from "./ui.js";
+import { ago, badge, count, h, keyed, link, plural, set, table } from "./ui.js";
 import { isSealed } from "./values.js";
 import { beginningOf, isShort, questionText, wordingView } from "./wording.js";
 
-// For each list: the text of its link, the states of its tasks, and the text if it is empty.
-const LISTS = {
-  __proto__: null,
-  asking: ["Input required", ASKING, "No tasks need input."],
-  failed: ["Failed", ["failed"], "No failed tasks."],
-  open: ["Open", ["open"], "No open tasks."],
-  all: ["All", ["open", ...ENDED], "No tasks."],
-};
 const MAILBOXES_MAX = 1000; // whose tasks are in one list
 const PAGE = 50;
 const BUTTONS_MAX = 5; // choices in a row of the list
 const FOUND_MAX = 2000; // tasks that a search in all mailboxes reads
-// The fields of the search: the label, and the type of the input.
-const FILTERS = {
-  id: ["msg_id or task id", "search"],
-  tags: ["Tags", "search"],
-  error: ["Error contains", "search"],
-  waiting: ["Waiting reason (signal, paused, …)", "search"],
-  warnings: ["With replay warnings", "checkbox"],
-  agent: ["Agent", "search"],
-  key: ["Fair key", "search"],
-  since: ["Changed after", "datetime-local"],
-  until: ["Changed before", "datetime-local"],
-};
 const STATES_OF_WAITS = {
   __proto__: null,
   sleep: "waiting",
@@ -61,7 +45,6 @@ export const stateBadge = ({ state, waiting }) =>
 /** `attempt` in a reply also counts the runs after waits. */
 export const attemptOf = ({ attempt, failed_attempts: failed = 0 }) => attempt && failed + 1;
 
-/** The generation ties the decision to the pause that the page shows. */
 function decisionAction(decision, one, text) {
   return {
     action: decision,
@@ -72,8 +55,6 @@ function decisionAction(decision, one, text) {
     text,
     isDecision: true,
     suitable: (each) => Boolean(each.waiting?.decisions?.includes(decision)),
-    run: (address, { task, generation }) =>
-      client.request(`TASK.DECIDE.${address}.${task}`, { decision, if_generation: generation }),
   };
 }
 
@@ -90,11 +71,6 @@ export const ACTIONS = [
       "subtasks are not repeated, unless you choose to repeat them or the task was compensated.",
     canBeginAtStep: true,
     suitable: (each) => !isOpen(each) && each.state !== "completed" && !each.moved_to,
-    run: (address, { task, generation }, { from_step: start = "null" }) =>
-      client.request(`TASK.RETRY.${address}.${task}`, {
-        if_generation: generation,
-        from_step: JSON.parse(start),
-      }),
   },
   {
     action: "resume",
@@ -103,7 +79,6 @@ export const ACTIONS = [
     participle: "resumed",
     text: "Any worker version can try the task again. If the code is unchanged, it pauses again.",
     suitable: (each) => each.waiting?.code === "paused",
-    run: (address, { task }) => client.request(`TASK.RESUME.${address}.${task}`),
   },
   decisionAction(
     "accept",
@@ -124,7 +99,6 @@ export const ACTIONS = [
     text: "The worker stops, and open subtasks are canceled too.",
     fields: [{ label: "Reason", name: "reason" }],
     suitable: isOpen,
-    run: (address, { task }, values) => client.request(`TASK.CANCEL.${address}.${task}`, values),
   },
   {
     action: "delete",
@@ -133,100 +107,95 @@ export const ACTIONS = [
     kind: "dangerous",
     text: "This also deletes inputs, results, steps, files, subtasks, dead letters and conversation copies. It cannot be undone.",
     suitable: (each) => !isOpen(each),
-    run: (address, { task }) => client.request(`TASK.DELETE.${address}.${task}`),
   },
 ];
 
-/** The latest tasks of the mailbox `address` or, if it is empty, of all mailboxes. `query` has the fields of the search. */
-export async function tasks({
-  state,
-  parts: [address = "", wanted, query = "", shown],
-  refresh,
-  isShown,
-}) {
-  const name = wanted in LISTS ? wanted : address ? "all" : "asking";
-  const [, states, empty] = LISTS[name];
+/** The latest tasks of the mailbox `address` or, if it is empty, of all mailboxes. */
+export async function tasks(context) {
+  const { state, parts, refresh, isShown } = context;
+  const [address = "", tab, query = "", shown] = parts;
+  const filters = new Filters(address, tab, query);
   const limit = Number(shown) || PAGE;
-  const { agent, ...filter } = { ...filtersIn(query), state: states };
-  const find = () => {
-    const request = { ...filter, agent, why: true };
-    return query && !address ? search(request) : latest(address, request, limit + 1, state);
-  };
-  let [found, hint] = await find();
-  if (!found.length && taskIn(filter.id)) {
-    filter.id = taskIn(filter.id);
-    [found, hint] = await find();
-  }
+  const { found, hint, filter, mailbox } = await findTasks(filters, limit + 1, state);
   found.sort((one, other) => other.updated_ms - one.updated_ms);
-  const options = Object.entries(LISTS).map(([value, [text]]) => [
-    text,
-    ["tasks", address, value, query],
-  ]);
-  const [addresses, mailboxHint] = address
-    ? [[address]]
-    : await mailboxesWith(states, state, agent);
-  const groupLink = (group) => {
-    const values = new URLSearchParams(query);
-    values.set("error_group", group);
-    return link(group, ["tasks", address, "failed", values]);
+  const covered = async () =>
+    mailbox ? [[mailbox]] : mailboxesWith(filter.state, state, filters.agent);
+  const [, mailboxHint] = found.length ? await covered() : [];
+  const name = address && (await nameOf(address));
+  const totals = {
+    mailboxes: async () => (await covered())[0],
+    filter,
+    scope: `In ${name || "all mailboxes"}. ${filters.text}`,
+    actions: ACTIONS,
+    groupLink: (group) => link(group, filters.parts({ error_group: group }, "failed")),
+    refresh,
+    isShown,
   };
   return [
+    h("h1", "Tasks in ", address ? link(name, ["mailbox", address]) : "all mailboxes"),
+    filters.tabs(),
+    filters.form(),
+    hint || mailboxHint, // the totals and their actions cover no other mailboxes
     h(
-      "h1",
-      "Tasks in ",
-      address ? link(await nameOf(address), ["mailbox", address]) : "all mailboxes",
+      "div.totals",
+      filters.view(),
+      found.length > 0 && context.part("totals", (follow) => totalsView(totals, follow)),
     ),
-    choice("State", ["tasks", address, name, query], options),
-    filterForm(address, query),
-    hint || mailboxHint, // the totals and their actions cover only `addresses`
-    filter.error_group !== undefined &&
-      h(
-        "p.hint",
-        "Filtered by one error group. ",
-        link("Show all errors", ["tasks", address, name]),
-      ),
-    found.length > 0 &&
-      totalsView({ addresses, filter, actions: ACTIONS, groupLink, refresh, isShown }),
-    await taskTable(found.slice(0, limit), !address, query ? "No matching tasks." : empty, refresh),
-    found.length > limit && link("Show more", ["tasks", address, name, query, 2 * limit], "button"),
+    await taskTable(found.slice(0, limit), filters, { filter, refresh }),
+    found.length > limit && link("Show more", [...filters.parts(), 2 * limit], "button"),
   ];
 }
 
-function filtersIn(query) {
-  const { since, until, warnings, ...others } = Object.fromEntries(new URLSearchParams(query));
-  const times = { since: since && Date.parse(since), until: until && Date.parse(until) };
-  return { ...others, ...times, ...(warnings && { warnings: true }) };
+/** The tasks, a hint if some are missing, and the `filter` and the `mailbox` that have found them. */
+async function findTasks(filters, limit, state) {
+  const { address, agent, forBroker: filter } = filters;
+  const find = async (mailbox, wanted) => {
+    const request = { ...wanted, agent, why: true };
+    const [found, hint] = await (filters.isSearch && !mailbox
+      ? search(request)
+      : latest(mailbox, request, limit, state));
+    if (wanted.worker && found.some((each) => !each.worker))
+      throw new Error("A search for a worker needs the newest release on all brokers.");
+    return { found, hint, filter: wanted, mailbox };
+  };
+  if (!filter.state.length) return { found: [] };
+  const result = await find(address, filter).catch((failure) => {
+    if (failure.code !== "INVALID_REQUEST") throw failure;
+    return { found: [], hint: h("p.problem", failure.message) }; // the form stays, to correct it
+  });
+  // Clients name a task as ADDRESS/ID or ADDRESS/MSG_ID. A msg_id can have a slash too.
+  const [, place, rest] = filter.id?.match(/^([^/]+)\/(.+)$/) ?? [];
+  if (result.found.length || !place) return result;
+  const taskId = taskIn(filter.id);
+  const mailbox = await mailboxCalled(place, filters);
+  const ifReadable = unless("FORBIDDEN", "MAILBOX_NOT_FOUND", "INVALID_ADDRESS", "INVALID_REQUEST");
+  const named = mailbox && (await find(mailbox, { ...filter, id: rest }).catch(ifReadable));
+  if (named?.found?.length) return named;
+  // The id of a task stays the same when it moves to another agent.
+  return (taskId && (await find(address, { ...filter, id: taskId }).catch(ifReadable))) || result;
 }
 
-/** Clients write the id of a task as ADDRESS/ID. A msg_id can contain a slash too, often before a long number. */
+/** The id in ADDRESS/ID, without its token. A long number there is the end of a msg_id. */
 const taskIn = (id) =>
-  id?.match(/\/(?!\d+$|[0-9a-f]{16,}$)([a-z0-9]{12,26})(?:\.[0-9a-f.]{49})?$/)?.[1];
+  id.match(/\/(?!\d+$|[0-9a-f]{16,}$)([a-z0-9]{12,26})(?:\.[0-9a-f.]{49})?$/)?.[1];
 
-function filterForm(address, query) {
-  const values = new URLSearchParams(query);
-  const fields = Object.entries(FILTERS)
-    .filter(([name]) => !address || name !== "agent")
-    .map(([name, [label, type]]) => {
-      const content =
-        type === "checkbox" ? { checked: values.has(name) } : { value: values.get(name) ?? "" };
-      return h("label", label, set(h("input"), { name, type, ...content }));
-    });
-  const onsubmit = (event) => {
-    event.preventDefault();
-    const given = [...new FormData(event.target)]
-      .map(([name, value]) => [name, value.trim()])
-      .filter(([, value]) => value);
-    location.hash = linkTo("tasks", address, "all", new URLSearchParams(given));
-  };
-  const form = set(h("form", fields, h("button", "Search")), { onsubmit });
-  return set(
-    h(
-      "details.filters",
-      h("summary", "Search by id, tag, error, waiting reason, warnings, time, agent or key"),
-      form,
-    ),
-    { open: Boolean(query) },
-  );
+/** As the broker compares names: “Straße” equals “STRASSE”. */
+const folded = (text = "") => text.normalize().toUpperCase().toLowerCase();
+const isOfAgent = (mailbox, part) =>
+  [mailbox.agent, mailbox.mail_address].some((name) => folded(name).includes(folded(part)));
+
+/** The address for an address or an agent's name; null if the other filters exclude that mailbox. */
+async function mailboxCalled(name, { address, agent }) {
+  if (address) {
+    const names = [address.split("~")[0], await nameOf(address)].map(folded);
+    return names.includes(folded(name.split("~")[0])) ? address : null;
+  }
+  const similar = (await findMailboxes({ contains: name }, PAGE)) ?? [];
+  const mailbox =
+    similar.find((each) => each.mail_address === name) ??
+    similar.find((each) => folded(each.agent) === folded(name)) ??
+    { mail_address: name };
+  return isOfAgent(mailbox, agent) ? mailbox.mail_address : null;
 }
 
 // The next two functions return tasks, and a hint if some are missing.
@@ -260,11 +229,8 @@ async function mailboxesWith(states, { questions, failed, stuck }, agent = "") {
   const isCut =
     all?.length === MAILBOXES_MAX &&
     h("p.hint", `Only ${count(MAILBOXES_MAX)} mailboxes are included; there may be more.`);
-  const isOfAgent = (each) =>
-    [each.agent, each.mail_address].some((name) =>
-      name?.toLowerCase().includes(agent.toLowerCase()),
-    );
-  if (all) return [all.filter(isOfAgent).map((each) => each.mail_address), isCut];
+  if (all)
+    return [all.filter((each) => isOfAgent(each, agent)).map((each) => each.mail_address), isCut];
   const reported = [questions, failed, stuck].flatMap((each) => each?.mailboxes ?? []); // all that this user can know
   const addresses = new Set((await Promise.all(reported.map(addressOf))).filter(Boolean));
   const hint = h(
@@ -275,7 +241,9 @@ async function mailboxesWith(states, { questions, failed, stuck }, agent = "") {
 }
 
 /** Why a task waits, with a link to the cause. */
-export function waitingView(address, { code, text, task, expected, actual, successor }) {
+export function waitingView(address, waiting) {
+  const { code, task, expected, actual, successor } = waiting;
+  const text = withLocalTimes(waiting.text);
   if (successor) return [text, ". ", link(`See ${successor}`, ["agent", successor])];
   if (expected || actual) return `${text}; expected ${expected}, got ${actual}`;
   const isOption = ["rate_limit", "webhook_failing", "missing_grant", "delivery_paused"].includes(
@@ -308,7 +276,8 @@ function explanation(task, refresh) {
   return [
     wordingView(question),
     notes,
-    hasChoices && answerButtons(question, (answer) => answerListed(task, answer, refresh), refresh),
+    (hasChoices || question.isForOthers) &&
+      answerButtons(question, (answer) => answerListed(task, answer, refresh), refresh),
     approversView(question),
   ];
 }
@@ -319,10 +288,18 @@ function taskLink({ mail_address: address, task, msg_id: msgId }) {
   return set(view, { title: `${address}/${task}` });
 }
 
-async function taskTable(list, withMailbox, empty, refresh) {
+/** A tick refers to one failure, result or pause, and does not pass to the next one. */
+function checkBox(selection, task) {
+  const isSettled = !isOpen(task) || task.waiting?.code === "paused";
+  return keyed(selection.box(task, `task ${task.task}`), isSettled ? task.generation : "open");
+}
+
+/** `search` has the `filter` that has found the tasks, and `refresh`. */
+async function taskTable(list, filters, search) {
   const selection = new Selection("Select this page");
+  const withMailbox = !filters.address;
   await forEach(list.filter(isAsking), async (each) => {
-    const request = { after: each.generation - 1, limit: 1 };
+    const request = { after: each.generation - 1, limit: 1, why: true };
     each.question = questionIn(
       await client.request(`TASK.GET.${each.mail_address}.${each.task}`, request),
     );
@@ -331,61 +308,30 @@ async function taskTable(list, withMailbox, empty, refresh) {
     await forEach(list, async (each) => (each.agent ||= await nameOf(each.mail_address)));
   const withKey = list.some((each) => each.key);
   const rows = list.map((each) => [
-    h(
-      "div.selectable",
-      selection.box(each, `task ${each.task}`),
-      taskLink(each),
+    keyed(
+      h("div.selectable", checkBox(selection, each), taskLink(each)),
+      `${each.mail_address}/${each.task}`,
     ),
     set(h("div.result.input", each.input_preview ?? "–"), { title: each.input_preview ?? "" }),
     ...(withMailbox
       ? [link(each.agent || each.mail_address, ["mailbox", each.mail_address], "name")]
       : []),
     ...(withKey ? [h("span.name", each.key || "–")] : []),
-    stateBadge(each),
-    h("div.explanation", explanation(each, refresh)),
+    [stateBadge(each), compensationBadge(each)],
+    h("div.explanation", explanation(each, search.refresh)),
     count(attemptOf(each)),
     ago(each.updated_ms),
   ]);
-  const forAll = (chosen, participle, action) => async (values) => {
-    const outcome = new Outcome();
-    const oldestFirst = chosen.toSorted((one, other) => one.created_ms - other.created_ms); // keeps the order of a fair key
-    await forEach(oldestFirst, (each) =>
-      outcome.add(() => action(each.mail_address, each, values)),
-    );
-    refresh();
-    outcome.report("task", participle);
-  };
-  const answerDialog = (chosen) => {
-    const questions = chosen.map((each) => each.question);
-    const texts = [...Map.groupBy(questions, questionText).values()].map((same) =>
-      h("div", `${count(same.length)} × `, wordingView(same[0]), refusalView(same[0])),
-    );
-    const text = [
-      texts.length > 1 && h("b", "The questions differ, but all will get the same answer."),
-      h("div.questions", texts),
-    ];
-    const sendOne = (_address, task, answer) => answerListed(task, answer, refresh);
-    const send = (values) => forAll(chosen, "answered", sendOne)(answerIn(values));
-    return [
-      `Answer ${plural(chosen.length, "task")}`,
-      text,
-      [...answerFields(questions), ...consentFields(questions)],
-      "Send the answer",
-      send,
-    ];
-  };
-  selection.action("Answer", answerDialog, {
+  selection.action("Answer", (chosen) => answerDialog(chosen, search.refresh), {
     kind: "primary",
-    suitable: (each) => each.question && !isSealed(each.question.question),
+    suitable: ({ question }) => question && !question.isForOthers && !isSealed(question.question),
   });
-  for (const { verb, text, fields = [], participle, run, ...options } of ACTIONS) {
-    const title = (chosen) => `${verb} ${plural(chosen.length, "task")}`;
+  for (const action of ACTIONS)
     selection.action(
-      options.label ?? verb,
-      (chosen) => [title(chosen), text, fields, title(chosen), forAll(chosen, participle, run)],
-      options,
+      action.label ?? action.verb,
+      (chosen) => dialogFor(action, chosen, search),
+      action,
     );
-  }
   const columns = [
     "Task",
     "Input",
@@ -396,5 +342,27 @@ async function taskTable(list, withMailbox, empty, refresh) {
     "#Attempts",
     "#Changed",
   ];
-  return [selection.bar(), table(columns.filter(Boolean), rows, empty)];
+  return [selection.bar(), table(columns.filter(Boolean), rows, filters.emptyText)];
+}
+
+/** The arguments of `ask`, for one answer to the questions of these tasks. */
+function answerDialog(chosen, refresh) {
+  const questions = chosen.map((each) => each.question);
+  const texts = [...Map.groupBy(questions, questionText).values()].map((same) =>
+    h("div", `${count(same.length)} × `, wordingView(same[0]), refusalView(same[0])),
+  );
+  const text = [
+    texts.length > 1 && h("b", "The questions differ, but all will get the same answer."),
+    h("div.questions", texts),
+  ];
+  const send = async (values) => {
+    const answer = answerIn(values);
+    const outcome = new Outcome();
+    const oldestFirst = chosen.toSorted((one, other) => one.created_ms - other.created_ms);
+    await forEach(oldestFirst, (each) => outcome.add(() => answerListed(each, answer, refresh)));
+    refresh();
+    outcome.report("task", "answered");
+  };
+  const fields = [...answerFields(questions), ...consentFields(questions)];
+  return [`Answer ${plural(chosen.length, "task")}`, text, fields, "Send the answer", send];
 }

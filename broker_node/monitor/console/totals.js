@@ -1,46 +1,12 @@
-// How many tasks match a search, their errors, and actions for all of them. The broker does the work; the page follows its cursors.
-import { ask, notify } from "./dialog.js";
-import { forEach, Outcome } from "./selection.js";
-import { client, unless } from "./session.js";
-import { badge, button, count, h, plural, set, table } from "./ui.js";
+// How many tasks match a search, their errors, and the buttons for all of them.
+import { confirmForAll, lastReply, sum } from "./bulk.js";
+import { forEach } from "./selection.js";
+import { unless } from "./session.js";
+import { ENDED } from "./states.js";
+import { badge, button, count, h, keyed, Place, plural, table } from "./ui.js";
 
-const TRANSIENT = ["UNAVAILABLE", "TIMEOUT", "CLOSED"];
-const TRIES_MAX = 60; // a failover takes some seconds
-const RETRY_MS = 1000;
 const GROUPS_SHOWN = 10;
-const RATE = {
-  label: "Tasks per second (leave empty for no limit)",
-  name: "rate",
-  type: "number",
-  min: 0.01,
-  step: "any",
-};
-
-const pause = (milliseconds) => new Promise((resolve) => setTimeout(resolve, milliseconds));
-const sum = (numbers) => numbers.reduce((all, each) => all + each, 0);
-
-/** Both commands can be repeated. */
-async function request(command, fields) {
-  for (let tries = 1; ; tries++) {
-    try {
-      return await client.request(command, fields);
-    } catch (failure) {
-      if (tries === TRIES_MAX || !TRANSIENT.includes(failure.code)) throw failure;
-      await pause(RETRY_MS);
-    }
-  }
-}
-
-/** The last reply, or the one before `isWanted` has become false. */
-async function follow(command, fields, { isWanted = () => true, onReply = () => {} } = {}) {
-  let reply;
-  do {
-    reply = await request(command, { ...fields, after: reply?.next });
-    onReply(reply);
-    if (reply.next && reply.pause_ms) await pause(reply.pause_ms);
-  } while (reply.next && isWanted());
-  return reply;
-}
+const EXAMPLES_SHOWN = 3;
 
 /** [[name, number], ...] with one entry for each name, the largest first. */
 function merged(pairs) {
@@ -51,107 +17,107 @@ function merged(pairs) {
   return sums.sort(([, one], [, other]) => other - one);
 }
 
-/** It fills itself later, because a count reads all tasks. `search`: `addresses`, `filter`, `actions`, `groupLink`,
- * `refresh` and `isShown`. */
-export function totalsView(search) {
-  const view = h("div.totals", h("p.hint", "Counting…"));
-  totals(search).then(
-    (content) => view.replaceChildren(h("div", content)),
-    (failure) => view.replaceChildren(h("p.hint", `Totals are unavailable: ${failure.message}`)),
+/**
+ * It fills itself later, because a count reads all tasks. `search` has `mailboxes()`, `filter`,
+ * `scope`, `actions`, `groupLink(group)`, `refresh` and `isShown`.
+ */
+export function totalsView(search, follow) {
+  const place = new Place(h("p.hint", "Counting…"));
+  const update = async () => place.update(totalsOf(await countAll(search), search));
+  update().catch((failure) =>
+    place.update(h("p.hint", `Totals are unavailable: ${failure.message}`)),
   );
-  return view;
+  follow(update);
+  return place.element;
 }
 
-async function totals(search) {
-  const { addresses: all, filter, actions, groupLink, isShown } = search;
-  const countIn = (address) => follow(`TASK.COUNT.${address}`, { filter }, { isWanted: isShown });
-  const counts = await forEach(all, (address) =>
-    countIn(address).catch(unless("FORBIDDEN", "MAILBOX_NOT_FOUND")),
-  );
-  const addresses = all.filter((_, index) => counts[index]?.total);
-  const states = merged(counts.flatMap((each) => Object.entries(each?.states ?? {})));
-  const errors = merged(
-    counts.flatMap((each) => each?.errors.map(({ group, count }) => [group, count]) ?? []),
-  );
+async function countAll({ mailboxes, filter, isShown }) {
+  const replies = await forEach(await mailboxes(), async (address) => {
+    const reply = await lastReply(`TASK.COUNT.${address}`, { filter }, { isWanted: isShown }).catch(
+      unless("FORBIDDEN", "MAILBOX_NOT_FOUND"),
+    );
+    return { ...reply, address };
+  });
+  return replies.filter((each) => each.total);
+}
+
+function totalsOf(counts, search) {
+  const states = merged(counts.flatMap((each) => Object.entries(each.states)));
   if (!states.length) return null;
-  const forAll = (action, which, more) =>
-    button(
+  const addresses = counts.map((each) => each.address);
+  const forAll = (action, which, narrower = {}) => {
+    const filter = { ...search.filter, ...narrower };
+    const error = narrower.error_group ? ` Only the error “${narrower.error_group}”.` : "";
+    return button(
       `${action.verb} ${which}`,
-      () =>
-        confirm(action, { ...search, addresses, filter: { ...filter, ...more } }).catch((failure) =>
-          notify(failure.message),
-        ),
+      () => confirmForAll(action, { ...search, addresses, filter, scope: search.scope + error }),
       action.kind === "dangerous" ? action.kind : "",
     );
-  const decisions = filter.waiting === "paused" ? ["accept", "run"] : [];
-  const waiting = { code: filter.waiting, decisions };
-  const suitable = actions.filter((each) =>
-    states.some(([state]) => each.suitable({ state, waiting })),
-  );
-  const retry = actions.find((each) => each.action === "retry");
-  const has = (wanted) => states.some(([state]) => state === wanted);
-  // Somebody has stopped the canceled tasks on purpose, so they have their own button.
-  const retryButtons = [
-    (has("failed") || has("rejected")) &&
-      forAll(retry, "all failed", { state: ["failed", "rejected"].filter(has) }),
-    has("canceled") && forAll(retry, "all canceled", { state: "canceled" }),
-  ];
-  const isPartial = counts.some((each) => each?.partial);
-  const rows = errors
-    .slice(0, GROUPS_SHOWN)
-    .map(([group, number]) => [
-      groupLink(group),
-      isPartial ? `at least ${count(number)}` : count(number),
-      forAll(retry, "these", { state: "failed", error_group: group }),
-    ]);
+  };
+  const present = states.map(([state]) => state);
+  const hasPaused = counts.some((each) => each.paused);
+  const retry = search.actions.find((each) => each.action === "retry");
+  const retryGroup = (group) => forAll(retry, "these", { state: "failed", error_group: group });
   return [
     h(
       "div.bar",
       h("b", plural(sum(states.map(([, number]) => number)), "task")),
       states.length > 1 &&
         states.map(([state, number]) => h("span", count(number), " ", badge(state))),
-      suitable.map((action) => (action === retry ? retryButtons : forAll(action, "all"))),
+      search.actions.map((action) =>
+        setsFor(action.action, present, hasPaused).map((each) => forAll(action, ...each)),
+      ),
     ),
+    errorTable(counts, search.groupLink, retryGroup),
+  ];
+}
+
+/** The buttons of an action: [[the end of its label, what it adds to the filter], ...]. */
+function setsFor(action, present, hasPaused) {
+  const among = (label, wanted) => {
+    const state = present.filter((each) => wanted.includes(each));
+    return state.length ? [[label, { state }]] : [];
+  };
+  // Somebody has stopped the canceled tasks on purpose, so they have their own button.
+  if (action === "retry")
+    return [...among("all failed", ["failed", "rejected"]), ...among("all canceled", ["canceled"])];
+  if (action === "delete") return among("all", ENDED);
+  if (action === "cancel") return present.every((each) => ENDED.includes(each)) ? [] : [["all"]];
+  return hasPaused ? [["all"]] : []; // the other actions end a pause
+}
+
+function errorTable(counts, groupLink, retryGroup) {
+  const errors = merged(
+    counts.flatMap((each) => each.errors.map(({ group, count }) => [group, count])),
+  );
+  const examples = Map.groupBy(
+    counts.flatMap((each) => Object.entries(each.examples ?? {})),
+    ([group]) => group,
+  );
+  const textsOf = (group) => new Set(examples.get(group)?.flatMap(([, texts]) => texts));
+  const isPartial = counts.some((each) => each.partial);
+  const rows = errors
+    .slice(0, GROUPS_SHOWN)
+    .map(([group, number]) => [
+      keyed(h("div", groupLink(group), differencesView([...textsOf(group)])), group),
+      isPartial ? `at least ${count(number)}` : count(number),
+      retryGroup(group),
+    ]);
+  return [
     rows.length > 0 && table(["Error", "#Failed", "#Action"], rows),
     errors.length > GROUPS_SHOWN && h("p.hint", "Only the most frequent errors are shown."),
   ];
 }
 
-/** A dry run gives the number in the dialog. Closing the dialog stops the operation. */
-async function confirm(
-  { action, verb, text, participle, fields = [] },
-  { addresses, filter, refresh },
-) {
-  const counts = await forEach(addresses, (address) =>
-    follow(`TASK.BULK.${address}`, { action, filter, dry_run: true }),
+/** Some texts of a group, in which the words are marked that not all of them have at that place. */
+function differencesView(texts) {
+  if (texts.length < 2) return null;
+  const examples = texts.slice(0, EXAMPLES_SHOWN).map((text) => text.split(/(\s+)/));
+  const isShared = (word, index) => examples.every((words) => words[index] === word);
+  const marked = (word, index) => (isShared(word, index) ? word : h("mark", word));
+  return h(
+    "div.hint.differences",
+    "The texts differ, for example:",
+    examples.map((words) => h("div", words.map(marked))),
   );
-  const total = sum(counts.map((each) => each.total));
-  // A task that pauses while the dialog is open is not decided.
-  const until = Math.min(filter.until || Infinity, counts[0]?.started_ms ?? Infinity);
-  const counted = Number.isFinite(until) ? { ...filter, until } : filter;
-  const title = `${verb} ${plural(total, "task")}`;
-  const bar = set(h("progress"), { max: total || 1, value: 0, "aria-label": "Progress" });
-  const label = h("span.hint");
-  const isWanted = () => Boolean(bar.closest("dialog[open]"));
-  ask(title, [text, bar, label], [...fields, RATE], title, async ({ rate, reason }) => {
-    const outcome = new Outcome();
-    const onReply = (reply) => {
-      bar.value = outcome.done + reply.done;
-      label.textContent = `${count(bar.value)} of ${count(total)} ${participle}. Close this dialog to stop.`;
-    };
-    const body = { action, filter: counted, reason, rate: Number(rate) || null };
-    for (const address of addresses) {
-      if (!isWanted()) break;
-      const { done, failed, failures } = await follow(`TASK.BULK.${address}`, body, {
-        isWanted,
-        onReply,
-      });
-      outcome.done += done;
-      for (const each of failures) outcome.fail(each.error);
-      if (failed > failures.length)
-        outcome.fail("further errors are not listed", failed - failures.length);
-    }
-    refresh();
-    outcome.report("task", participle);
-  });
 }

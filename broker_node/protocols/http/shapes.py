@@ -13,7 +13,7 @@ from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
 from mq9.common.config.limits import OBJECT_PARTS_MAX
 from mq9.errors import Mq9Error
-from mq9.protocol.repairs import Decision
+from mq9.protocol.repairs import Decision, OperatorDecision
 from mq9.protocol.requests import AskRequest, CreateRequest, SendItem, TaskCountRequest
 from mq9.protocol.routing import Routing, RoutingCandidate
 from mq9.protocol.usage import StepUsage, Usage
@@ -69,6 +69,7 @@ class Ack(Strict):
     outcome: Literal["done", "retry", "release", "dead", "working"] = "done"
     delay: float | None = None
     reason: str | None = None
+    raised: bool | None = None
     ack_wait_ms: int | None = None
     sends: list[SendItem] | None = None
 
@@ -139,6 +140,7 @@ class Update(Strict):
     result: Any = UNSET
     event: Any = UNSET
     reason: str | None = None
+    raised: bool | None = None
     ask: AskRequest | None = None
     ack_wait_ms: int | None = None
     sends: list[SendItem] | None = None
@@ -214,12 +216,12 @@ class Correct(Strict):
 
 
 class Decide(Strict):
-    """The request to decide what a paused call does.
+    """The request to decide what a paused call does, or to waive a compensation.
 
     `if_generation` is the `generation` of the reply that showed the pause.
     """
 
-    decision: Decision
+    decision: OperatorDecision
     if_generation: int
 
 
@@ -509,6 +511,18 @@ class Totals(Reply):
     errors: list[ErrorGroup]
     next: str = ""
     partial: bool = False
+    paused: int = 0
+    examples: dict[str, list[str]] = {}
+
+
+class CountedTask(Reply):
+    """A task that a dry run has counted. The last two fields sort tasks by submission."""
+
+    task: str
+    generation: int
+    retries: int
+    created_ms: int
+    input_id: int
 
 
 class Progress(Reply):
@@ -524,6 +538,9 @@ class Progress(Reply):
     failures: list[dict[str, str]]
     pause_ms: int
     started_ms: int = 0
+    tasks: list[CountedTask] = []
+    skipped: dict[str, int] = {}
+    acted_first: list[str] = []
     next: str = ""
 
 

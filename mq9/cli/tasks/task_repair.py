@@ -2,16 +2,16 @@
 
 Without filters, the arguments are task ids, and the command changes one task after the other
 (`_change_named`). With filters, the argument is a mailbox, and the broker changes all matching
-tasks in one bulk operation for each mailbox (`_change_matching`). On a terminal, a dry run counts
-these tasks first, and the command asks for confirmation.
+tasks in one bulk operation for each mailbox (`_change_matching`). On a terminal, a dry run lists
+these tasks first, and the command asks for confirmation and changes only them
+(`_change_confirmed`).
 """
 
 from __future__ import annotations
 
-import math
 import sys
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
@@ -33,6 +33,7 @@ from mq9.protocol.repairs import ACCEPT, DECISIONS, RUN, Decision
 
 if TYPE_CHECKING:
     from mq9 import BulkResult, Client, Task
+    from mq9.client.tasks.counted import CountedResult
     from mq9.client.tasks.search import BulkAction
 
 app = click.Group()
@@ -312,14 +313,55 @@ async def _change_matching(
             _report_dry_run(await _count(client, addresses, action, options), participle, session)
             return
         if _must_ask(session):
-            counted = await _count(client, addresses, action, options)
-            if counted.total:
-                click.confirm(_question(action, counted.total), abort=True)
-            if counted.started_ms:  # a task that pauses during the question is not decided
-                options["until"] = min(session.until or math.inf, counted.started_ms / 1000)
+            confirmed = await _change_confirmed(client, addresses, action, options, session.rate)
+            _note_skipped(confirmed, participle)
+            _report(confirmed, participle, as_json=session.json)
+            return
         options["rate"] = session.rate or None
         results = await _change_all(client, addresses, action, options)
     _report(results, participle, as_json=session.json)
+
+
+async def _change_confirmed(
+    client: Client,
+    addresses: list[str],
+    action: BulkAction,
+    options: dict[str, Any],
+    rate: float | None,
+) -> list[CountedResult]:
+    """Ask with the number of the matching tasks, and then change these and no others."""
+    from mq9.client.tasks import counted  # noqa: PLC0415  # --help does not need it
+
+    try:
+        lists = {
+            each: await counted.count_tasks(client, each, action, **options) for each in addresses
+        }
+    except RequestError as failure:
+        if "`with_tasks`" in failure.text:
+            failure.add_note(
+                "A confirmation needs the newest release on all brokers. "
+                "--yes changes all tasks that match."
+            )
+        raise
+    if total := sum(map(len, lists.values())):
+        click.confirm(_question(action, total), abort=True)
+    results: dict[str, CountedResult] = {}
+    for address, tasks in lists.items():
+        progress = _Progress(address)
+        changes = counted.change_counted(client, address, action, tasks, rate or None, **options)
+        async for result in changes:
+            results[address] = result
+            progress.show(result)
+    return list(results.values())
+
+
+def _note_skipped(results: list[CountedResult], participle: str) -> None:
+    if skipped := sum(each.skipped for each in results):
+        names = ", ".join(sorted({name for each in results for name in each.acted_first}))
+        output.note(
+            f"{_tasks_text(skipped)} not {participle}: somebody else acted first"
+            f"{names and f' ({names})'}, or the task has changed since it was counted"
+        )
 
 
 async def _change_all(
@@ -381,7 +423,9 @@ def _tasks_text(count: int) -> str:
     return "1 task" if count == 1 else f"{count} tasks"
 
 
-def _report(results: list[BulkResult], participle: str, *, as_json: bool) -> None:
+def _report(
+    results: Sequence[BulkResult | CountedResult], participle: str, *, as_json: bool
+) -> None:
     bulk = Bulk(as_json=as_json)
     for result in results:
         for failure in result.failures:
@@ -399,7 +443,7 @@ class _Progress:
         self._address = address.partition("~")[0]  # without the owner token
         self._printed_s = time.monotonic()
 
-    def show(self, result: BulkResult) -> None:
+    def show(self, result: BulkResult | CountedResult) -> None:
         if time.monotonic() >= self._printed_s + _PROGRESS_S:
             self._printed_s = time.monotonic()
             output.note(f"{self._address}: {result.done + result.failed} of {result.total}")

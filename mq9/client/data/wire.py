@@ -212,6 +212,7 @@ class AckOptions(TypedDict, total=False):
 
     outcome: str
     reason: str
+    raised: bool | None
     traceback: str | None
     delay_s: float | None
     at: Moment | None

@@ -37,7 +37,7 @@ class BulkOptions(TaskSelection, total=False):
 
 
 class ErrorGroup(msgspec.Struct, frozen=True):
-    """Failed tasks whose reasons differ only in numbers and ids.
+    """Failed tasks whose reasons differ only in numbers and ids, but not in status codes.
 
     `group` is a value for the filter `error_group`.
     """
@@ -151,7 +151,7 @@ class SearchCommands(CommandClient):
         check_options(filters, TaskSelection)
         replies = [
             each
-            async for each in _replies(
+            async for each in replies_of(
                 self, "TASK.COUNT", mail_address, {"filter": _given(filters)}, timeout_s
             )
         ]
@@ -199,32 +199,37 @@ async def bulk_progress(
 
     The first request changes nothing. It fixes the start, after which no task joins the set.
     """
-    check_options(filters, BulkOptions)
+    fields = bulk_fields(action, filters) | {"dry_run": dry_run or None, "rate": rate}
+    async for reply in replies_of(client, "TASK.BULK", mail_address, fields, timeout_s):
+        yield bulk_result(client, mail_address, reply)
+
+
+def bulk_fields(action: BulkAction, options: BulkOptions) -> dict[str, object]:
+    """Return the action, its arguments and the filter as fields of TASK.BULK."""
+    check_options(options, BulkOptions)
+    filters = dict(options)
     from_step, reason = filters.pop("from_step", None), filters.pop("reason", None)
     if missing := [name for name, value in filters.items() if value is None]:
         raise error(
             "INVALID_REQUEST",
             reason=f"the filter {missing[0]} is None; without it, more tasks would match",
         )
-    options = {
-        "dry_run": dry_run or None,
-        "rate": rate,
-        "from_step": from_step,
-        "reason": reason,
-    }
-    fields = {"action": action, "filter": _given(filters), **options}
-    async for reply in _replies(client, "TASK.BULK", mail_address, fields, timeout_s):
-        for each in reply.get("failures", ()):
-            each["task"] = _task_id(client, mail_address, each["task"])
-        yield msgspec.convert(reply, BulkResult)
+    return {"action": action, "filter": _given(filters), "from_step": from_step, "reason": reason}
 
 
-async def _replies(
+def bulk_result(client: CommandClient, mail_address: str, reply: dict[str, Any]) -> BulkResult:
+    """Convert a reply of TASK.BULK."""
+    for each in reply.get("failures", ()):
+        each["task"] = _task_id(client, mail_address, each["task"])
+    return msgspec.convert(reply, BulkResult)
+
+
+async def replies_of(
     client: CommandClient,
     command: str,
     address: str,
     fields: Mapping[str, object],
-    timeout_s: float | None,
+    timeout_s: float | None = None,
 ) -> AsyncIterator[dict[str, Any]]:
     """Yield the reply for each page of a command, with the pauses that the broker asks for."""
     after = None
