@@ -43,6 +43,7 @@ class Start(msgspec.Struct):
     """The page begins a login. The provider accepts only a `redirect_uri` that it knows."""
 
     redirect_uri: str
+    is_after_logout: bool = False
 
 
 class Finish(msgspec.Struct):
@@ -145,6 +146,9 @@ class Provider:
             # Without it, Auth0 issues an opaque token. A provider must ignore a parameter that it
             # does not know (RFC 6749, 3.1). The client itself is no API that one could ask for.
             audience="" if audience == self._settings.oauth_client_id else audience,
+            # The provider's session outlasts a logout if it offers none, was not reachable, or was
+            # not confirmed. The next person must not get it (OpenID Connect Core 1.0, 3.1.2.1).
+            prompt="login" if request.is_after_logout else "",
             state=state,
             nonce=nonce,
             code_challenge=challenge.rstrip(b"=").decode(),

@@ -1,28 +1,31 @@
-// A NATS client over WebSocket, as small as the console needs it: requests, and their replies.
-import { jsonText, parseJson } from "./json.js";
+// The console's client of the broker: sends requests with the login of this tab, and renews it.
+// It never repeats a request. After a failure, the next request opens a new connection.
+import { BrokerError, Connection } from "./connection.js";
+import { jsonText } from "./json.js";
 import { isRenewalDue, renewed } from "./sso.js";
+import { currentVisit, deleteLogin, storedLogin, storeLogin } from "./stored.js";
+import { withLocalTimes } from "./time.js";
 
-const REPLY_TIMEOUT_MS = 35_000;
+export { BrokerError };
+
 const encoder = new TextEncoder();
-const decoder = new TextDecoder();
-const STORED = "mq9.credentials"; // in the storage of this tab, which the browser deletes with the tab
-const STORED_SESSION = "mq9.session";
 
-/** An error reply of the broker. `code` is stable, see docs/reference/errors.md. */
-export class BrokerError extends Error {
-  constructor(text, code) {
-    super(text);
-    this.code = code;
-  }
+function checked(reply) {
+  if (!reply.error) return reply;
+  throw new BrokerError(withLocalTimes(reply.error.description ?? reply.error), reply.code);
 }
 
 export class Client {
-  credentials = JSON.parse(sessionStorage.getItem(STORED) ?? "{}");
-  session = JSON.parse(sessionStorage.getItem(STORED_SESSION)); // of single sign-on, or null
-  sessionEnd = null; // an error, if the session has ended without a logout
-  tenant = ""; // of the user, after `identify`
-  #connection = null; // a promise of the open connection; the first request after a failure starts a new one
-  #renewal = null; // a promise, while the token is being renewed
+  credentials = storedLogin().credentials; // each login and logout makes a new object
+  session = storedLogin().session; // of single sign-on, or null
+  sessionEnd = null; // an error, if the login has ended without a logout
+  tenant = ""; // of the user, after `login` or `identify`
+  followBrowser = () => {}; // applies a logout of another tab, before anything uses the login
+  onSessionEnd = () => {};
+  #connection = null; // for the next request
+  #connections = new Set(); // also those that only finish their requests, or try a login
+  #renewal = null; // {session, done}, while the token of this session is being renewed
+  #suspension = null; // a promise with its functions, while the page does not run
 
   /** Who is logged in; empty without a login. */
   get user() {
@@ -31,53 +34,29 @@ export class Client {
     return user ?? (token.startsWith("mq9operator_") ? "operator" : token && "API key");
   }
 
-  /** Use these credentials from now on. Throws a BrokerError with the code LOGIN if they are wrong. */
-  async login(credentials, session = null) {
-    this.logout();
+  /**
+   * Use these credentials, and return the broker's {user, tenant} for them. `visit` is the one in
+   * which the login began. If the broker refuses them (code LOGIN), the present login stays.
+   */
+  async login({ credentials, session = null, visit }) {
+    const connection = this.#open(credentials);
+    let identity;
+    try {
+      identity = checked(await connection.request("$mq9.AI.ACCESS.CHECK", encoder.encode("{}")));
+      this.followBrowser();
+      if (visit !== currentVisit()) throw new Error("you have logged out since it began");
+    } catch (failure) {
+      connection.close();
+      throw failure;
+    }
+    for (const each of this.#connections) if (each !== connection) each.close();
+    this.#connection = connection;
     this.credentials = credentials;
-    await this.#connect();
-    if (session) session.name ||= (await this.request("ACCESS.CHECK")).user;
-    this.session = session;
-    this.#store();
-  }
-
-  #store() {
-    sessionStorage.setItem(STORED, JSON.stringify(this.credentials));
-    sessionStorage.setItem(STORED_SESSION, JSON.stringify(this.session));
-  }
-
-  /** Get the next token of single sign-on, if that is due. All requests wait for the same renewal. */
-  async renewIfDue() {
-    if (!isRenewalDue(this.session)) return;
-    this.#renewal ??= this.#renew().finally(() => (this.#renewal = null));
-    await this.#renewal;
-  }
-
-  async #renew() {
-    const { session } = this;
-    const next = await renewed(session);
-    if (this.session !== session) return; // the person has logged out meanwhile
-    if (!next) throw this.#endSession();
-    this.session = next;
-    this.credentials.auth_token = next.token;
-    this.#store();
-    if (next.token === session.token) return;
-    // The broker closes a connection when its token expires. Its open requests may still end.
-    this.#closeConnection(REPLY_TIMEOUT_MS);
-  }
-
-  #endSession() {
-    this.logout();
-    this.sessionEnd = new BrokerError("Your session has ended. Log in again.", "LOGIN");
-    return this.sessionEnd;
-  }
-
-  #closeConnection(delayMs) {
-    this.#connection?.then(
-      (connection) => setTimeout(() => connection.socket.close(), delayMs),
-      () => {},
-    );
-    this.#connection = null;
+    this.session = session && { ...session, name: session.name || identity.user };
+    this.sessionEnd = null;
+    this.tenant = identity.tenant;
+    storeLogin(this);
+    return identity;
   }
 
   /** Ask the broker for the tenant of the user. */
@@ -85,13 +64,72 @@ export class Client {
     this.tenant = (await this.request("ACCESS.CHECK")).tenant;
   }
 
+  /** Forget the login of this tab. */
   logout() {
-    this.#closeConnection(0);
+    this.#disconnect();
     this.credentials = {};
     this.session = this.sessionEnd = null;
     this.tenant = "";
-    sessionStorage.removeItem(STORED);
-    sessionStorage.removeItem(STORED_SESSION);
+    deleteLogin();
+  }
+
+  /** The broker or the provider has refused the login of this tab. Returns the error to show. */
+  endSession() {
+    this.logout();
+    this.sessionEnd = new BrokerError("Your session has ended. Log in again.", "LOGIN");
+    this.onSessionEnd();
+    return this.sessionEnd;
+  }
+
+  /** A page that does not run could not close its connection at a logout, so it keeps none. */
+  suspend() {
+    this.#suspension ??= Promise.withResolvers();
+    this.#disconnect();
+  }
+
+  resume() {
+    this.#suspension?.resolve();
+    this.#suspension = null;
+  }
+
+  /** Wait until `credentials` can be sent. What began under one login never goes on under another. */
+  async prepare() {
+    const { credentials } = this;
+    await this.#confirm(credentials);
+    if (!isRenewalDue(this.session)) return;
+    await this.#renewOnce();
+    await this.#confirm(credentials);
+  }
+
+  async #confirm(credentials) {
+    this.followBrowser();
+    while (this.#suspension) await this.#suspension.promise;
+    if (this.sessionEnd) throw this.sessionEnd;
+    if (credentials !== this.credentials) throw new BrokerError("The login has changed.", "CLOSED");
+  }
+
+  /** All requests wait for the same renewal, because a refresh token may work only once. */
+  #renewOnce() {
+    const { session } = this;
+    if (this.#renewal?.session === session) return this.#renewal.done;
+    const done = this.#renew(session).finally(() => {
+      if (this.#renewal?.session === session) this.#renewal = null;
+    });
+    this.#renewal = { session, done };
+    return done;
+  }
+
+  async #renew(session) {
+    const next = await renewed(session);
+    this.followBrowser();
+    while (this.#suspension) await this.#suspension.promise;
+    if (this.session !== session) return; // the person has logged out meanwhile
+    if (!next) throw this.endSession();
+    this.session = next;
+    this.credentials.auth_token = next.token;
+    storeLogin(this);
+    // The broker closes a connection when its token expires.
+    if (next.token !== session.token) this.#connection?.retire();
   }
 
   /** Run a command, for example `MSG.SEND.orders`. The payload is text, bytes, or an object that is sent as JSON. */
@@ -111,146 +149,24 @@ export class Client {
       payload instanceof Uint8Array
         ? payload
         : encoder.encode(typeof payload === "string" ? payload : jsonText(payload));
-    await this.renewIfDue();
-    if (this.sessionEnd) throw this.sessionEnd;
-    const connection = await this.#connect().catch((failure) => {
-      if (failure.code !== "LOGIN" || !this.session) throw failure;
-      throw this.#endSession(); // the token has expired, or the provider has withdrawn its key
+    await this.prepare();
+    const { credentials } = this;
+    if (!this.#connection?.isUsable) this.#connection = this.#open(credentials);
+    const reply = await this.#connection.request(subject, bytes, headers).catch((failure) => {
+      const isRefused = failure.code === "LOGIN" && this.user && credentials === this.credentials;
+      throw isRefused ? this.endSession() : (this.sessionEnd ?? failure);
     });
-    const reply = await connection.request(subject, bytes, headers);
-    if (reply.error) throw new BrokerError(reply.error.description ?? reply.error, reply.code);
-    return reply;
+    return checked(reply);
   }
 
-  #connect() {
-    if (!this.#connection) {
-      const opening = open(this.credentials, () => {
-        if (this.#connection === opening) this.#connection = null;
-      });
-      this.#connection = opening;
-    }
-    return this.#connection;
-  }
-}
-
-function open(credentials, onClosed) {
-  return new Promise((resolve, reject) => {
-    const connection = new Connection(
-      credentials,
-      () => resolve(connection),
-      async (failure) => {
-        onClosed();
-        if (!failure) {
-          const answer = await fetch("connect").then(
-            (response) => response.json(),
-            () => ({ error: "The broker is not responding." }),
-          );
-          failure = new BrokerError(answer.error || "The connection has closed.", "CLOSED");
-        }
-        reject(failure);
-        connection.fail(failure);
-      },
-    );
-  });
-}
-
-class Connection {
-  #input = new Uint8Array();
-  #waiting = new Map(); // by number: the functions that get the reply
-  #count = 0;
-  #inbox = `_INBOX.${Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(36)).join("")}`;
-  #failure = null;
-  #isConnected = false;
-
-  constructor(credentials, onReady, onClosed) {
-    this.onReady = onReady;
-    this.credentials = credentials;
-    this.socket = new WebSocket(new URL("connect", location.href.replace(/^http/, "ws")));
-    this.socket.binaryType = "arraybuffer";
-    this.socket.onmessage = (event) => this.#receive(new Uint8Array(event.data));
-    this.socket.onclose = () => onClosed(this.#failure);
+  #open(credentials) {
+    const connection = new Connection(credentials, () => this.#connections.delete(connection));
+    this.#connections.add(connection);
+    return connection;
   }
 
-  request(subject, payload, headers) {
-    const number = ++this.#count;
-    const lines = Object.entries(headers).map(
-      ([name, value]) => `${name}: ${String(value).replace(/[\r\n]+/g, " ")}\r\n`,
-    );
-    const block = encoder.encode(`NATS/1.0\r\n${lines.join("")}\r\n`);
-    const line = encoder.encode(
-      `HPUB ${subject} ${this.#inbox}.${number} ${block.length} ${block.length + payload.length}\r\n`,
-    );
-    return new Promise((resolve, reject) => {
-      const timer = setTimeout(
-        () =>
-          this.#take(number)?.reject(
-            new BrokerError("The broker did not reply in time.", "TIMEOUT"),
-          ),
-        REPLY_TIMEOUT_MS,
-      );
-      this.#waiting.set(number, { resolve, reject, timer });
-      this.socket.send(new Blob([line, block, payload, "\r\n"]));
-    });
-  }
-
-  fail(failure) {
-    for (const number of [...this.#waiting.keys()]) this.#take(number).reject(failure);
-  }
-
-  #take(number) {
-    const waiting = this.#waiting.get(number);
-    this.#waiting.delete(number);
-    clearTimeout(waiting?.timer);
-    return waiting;
-  }
-
-  #receive(data) {
-    const joined = new Uint8Array(this.#input.length + data.length);
-    joined.set(this.#input);
-    joined.set(data, this.#input.length);
-    let start = 0;
-    for (let end; (end = joined.indexOf(10, start)) >= 0; ) {
-      const [verb, ...words] = decoder.decode(joined.subarray(start, end - 1)).split(" ");
-      const size = verb === "MSG" ? Number(words.at(-1)) + 2 : 0;
-      if (end + 1 + size > joined.length) break;
-      if (verb === "MSG") {
-        const reply = decoder.decode(joined.subarray(end + 1, end - 1 + size));
-        this.#take(Number(words[0].split(".").at(-1)))?.resolve(parseJson(reply));
-      } else if (verb === "INFO") this.#onInfo(JSON.parse(words.join(" ")));
-      else if (verb === "PING") this.socket.send("PONG\r\n");
-      else if (verb === "PONG") this.onReady();
-      else if (verb === "-ERR") this.#onError(words.join(" ").replaceAll("'", ""));
-      start = end + 1 + size;
-    }
-    this.#input = joined.slice(start);
-  }
-
-  #onInfo(info) {
-    if (this.#isConnected) return; // the broker repeats INFO when something in it changes
-    this.#isConnected = true;
-    if (info.auth_required && !Object.keys(this.credentials).length) {
-      this.#failure = new BrokerError("Log in first.", "LOGIN");
-      this.socket.close();
-      return;
-    }
-    const options = {
-      verbose: false,
-      pedantic: false,
-      headers: true,
-      name: "mq9 console",
-      lang: "javascript",
-      ...this.credentials,
-    };
-    this.socket.send(
-      encoder.encode(`CONNECT ${JSON.stringify(options)}\r\nSUB ${this.#inbox}.* 1\r\nPING\r\n`),
-    );
-  }
-
-  #onError(text) {
-    const isLogin = /Authori[sz]ation|Authentication/.test(text);
-    this.#failure = new BrokerError(
-      isLogin ? "The credentials are wrong or no longer valid." : text,
-      isLogin ? "LOGIN" : "CLOSED",
-    );
+  #disconnect() {
+    for (const connection of this.#connections) connection.close();
+    this.#connection = null;
   }
 }

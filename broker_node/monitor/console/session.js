@@ -4,6 +4,7 @@ import { BrokerError, Client } from "./nats.js";
 import { h, link, linkTo, set } from "./ui.js";
 
 export const client = new Client();
+export let hasProvider = false; // for single sign-on, after `greeting`
 const PAGE_TIMEOUT_MS = 20_000;
 const NAMES_MAX = 10_000;
 const DEAD_OF_AGENT = /\.[a-z0-9]{8}\.dead$/; // an address with the hash of a name
@@ -11,6 +12,9 @@ const OWN_LETTERS = ":mq9-dead"; // ends the address of the dead letters that a 
 const names = new Map(); // by mailbox id: a promise of the address; empty if this user may not know it
 const agentNames = new Map(); // by address: a promise of `nameOf`
 export const drafts = new Map(); // by question: the latest answer from this tab, see questions.js
+
+/** The address of the dead letters that a mailbox keeps itself. It has the same owner token. */
+export const ownLettersOf = (address) => address.replace(/~|$/, (end) => OWN_LETTERS + end);
 
 /** The header Authorization for the credentials of the user, if there are any. */
 function authorization() {
@@ -21,20 +25,26 @@ function authorization() {
   return { Authorization: `Basic ${btoa(String.fromCharCode(...bytes))}` };
 }
 
+// After Back, a browser would take a page from its cache, whoever is logged in.
 const get = (path, headers = {}) =>
-  fetch(path, { headers, signal: AbortSignal.timeout(PAGE_TIMEOUT_MS) });
+  fetch(path, { headers, cache: "no-store", signal: AbortSignal.timeout(PAGE_TIMEOUT_MS) });
 
 /** What the broker says about itself before a login. */
-export const greeting = () => get("connect").then((response) => response.json());
+export async function greeting() {
+  const found = await (await get("connect")).json();
+  hasProvider = found.has_provider ?? hasProvider;
+  return found;
+}
 
 /** A page below the path of the console, with the login of the user. */
 export async function ownPage(path) {
-  await client.renewIfDue();
+  await client.prepare();
+  const { credentials } = client;
   const response = await get(path, authorization());
   if (response.status === 403) throw new BrokerError((await response.json()).error, "FORBIDDEN");
   if (response.status !== 401) return response.json();
-  const text = client.user ? "The credentials are wrong or no longer valid." : "Log in first.";
-  throw new BrokerError(text, "LOGIN");
+  if (client.user && credentials === client.credentials) throw client.endSession();
+  throw client.sessionEnd ?? new BrokerError("Log in first.", "LOGIN");
 }
 
 /** A monitoring page of the broker. It needs no login, unless a proxy forwards only the console. */
@@ -183,4 +193,7 @@ export function forgetUser() {
   agentNames.clear();
   drafts.clear();
   closeDialog();
+  // A closed dialog keeps its content, which can be a password.
+  document.getElementById("dialog").replaceChildren();
+  set(document.getElementById("notice"), { hidden: true }).replaceChildren();
 }
