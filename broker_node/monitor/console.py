@@ -101,7 +101,7 @@ def routes(server: Server, cluster: ClusterPages) -> list[web.RouteDef]:
         web.post("/console/login", login),
         *_provider_routes(server),
         web.get("/console/offsets", offsets),
-        web.get("/console/{name:[a-z]+[.][a-z]+}", _file),
+        web.get("/console/{name:[a-z_]+[.][a-z]+}", _file),
     ]
 
 
