@@ -51,6 +51,10 @@ async def test_repeated_yes_approves_nothing(
                     words = ("task", "answer", task.id, "no", "--question", part.value.id)
                     await asyncio.to_thread(cli.ok, *words)
         assert await task.result() == [True, False]
+        late = await asyncio.to_thread(cli, *words)
+        assert late.code
+        assert "had no effect" in late.err
+        assert "answered first" in " ".join(late.err.split())
 
 
 @pytest.mark.slow

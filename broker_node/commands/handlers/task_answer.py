@@ -25,12 +25,13 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.operations.answers import Answer
 from broker_node.mailbox.state.approvals import CLAIM_HEADER, CLAIM_RULE, is_claim
 from broker_node.mailbox.state.task_record import OWN_NODE, Task
+from broker_node.mailbox.tasks.late_answers import LATEST_QUESTION, is_explained
 from broker_node.mailbox.tasks.tree import Node, latest_node, node_name, open_questions, own_node
 from broker_node.mailbox.tasks.unseen_answers import missing_id, needs_id
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
 from mq9.common.config.features import ANSWER_RECORDS, SUBTASKS
 from mq9.common.files.exact_json import verbatim
-from mq9.errors import Mq9Error, error
+from mq9.errors import Mq9Error, error, from_reply
 from mq9.protocol.address import new_secret
 from mq9.protocol.headers import with_lines
 from mq9.protocol.requests import decode
@@ -95,7 +96,14 @@ def handle(request: Request) -> None:
             TaskAnswerRequest(body.answer, question_id, body.on_behalf_of)
         )
     answer = Answer(
-        address, task_id, header, payload, node_id != OWN_NODE, request.author, request.actor
+        address,
+        task_id,
+        header,
+        payload,
+        is_for_descendant=node_id != OWN_NODE,
+        sender=request.author,
+        actor=request.actor,
+        asked_at=generation or LATEST_QUESTION,
     )
     done = partial(_on_answered, request, task, answer, lacks_id=lacks_id)
 
@@ -205,9 +213,13 @@ def _on_answered(
     request: Request, task: Task, answer: Answer, failure: Mq9Error | None, *, lacks_id: bool
 ) -> None:
     """Reply, without revealing the id of a descendant, which would permit access to it."""
-    names_task = failure is not None and failure.code in _ERRORS_WITH_TASK_ID
+    names_task = (
+        failure is not None and failure.code in _ERRORS_WITH_TASK_ID and not is_explained(failure)
+    )
     if lacks_id and failure is not None and failure.code == "TASK_CHANGED":
         failure = missing_id()
     elif names_task and answer.is_for_descendant:
         failure = error("TASK_CHANGED", task=task.id.decode(), generation=task.record.generation)
+    elif failure is not None and answer.is_for_descendant and is_explained(failure):
+        failure = from_reply("TASK_CHANGED", failure.text)  # The ancestor need not have ended.
     request.finish(failure)

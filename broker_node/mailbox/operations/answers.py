@@ -48,6 +48,8 @@ class Answer(msgspec.Struct, array_like=True, frozen=True):
     is_for_descendant: bool
     sender: Author | None = None  # The client that answers.
     actor: Actor | None = None  # The same client for the audit log of a descendant.
+    # The question that the client means, for the text of a refusal (late_answers.py).
+    asked_at: int | None = None
 
 
 class Answers:
@@ -108,7 +110,7 @@ class Answers:
                 self._mailboxes.audit.add(replace(event, result=failure.code))
             done(failure)
 
-        self._sends.answer(mailbox, message, answer.sender, on_done, on_staged)
+        self._sends.answer(mailbox, message, answer.sender, on_done, on_staged, answer.asked_at)
 
     @staticmethod
     def _event_for(mailbox: Mailbox, answer: Answer) -> AuditEvent | None:

@@ -39,6 +39,7 @@ from broker_node.mailbox.state.task_record import Task
 from broker_node.mailbox.tasks.copies import OF_TASK_LINE
 from broker_node.mailbox.tasks.input_checks import refusal_of_reuse
 from broker_node.mailbox.tasks.labels import holder_of, identity_of
+from broker_node.mailbox.tasks.late_answers import explained
 from broker_node.mailbox.tasks.notes import Signal
 from broker_node.mailbox.tasks.overdraft import check_task_capacity
 from broker_node.mailbox.tasks.reviews import held_task_of
@@ -103,6 +104,7 @@ class _Send:
     signal: Signal | None = None  # for a new task
     on_staged: OnStaged | None = None
     sender: Author | None = None  # the client, to whom the approvers of a question are compared
+    asked_at: int | None = None  # for a TASK.ANSWER: the question that its client means
     msg_id: int = 0  # once the message is staged
 
     @property
@@ -172,9 +174,11 @@ class AtomicSends:
         sender: Author | None,
         done: ReplyDone,
         on_staged: OnStaged,
+        asked_at: int | None,
     ) -> None:
         """Store the message of a TASK.ANSWER, whose author can be another user than its sender."""
-        self._store(_Send(mailbox, message, done, on_staged=on_staged, sender=sender), None)
+        send = _Send(mailbox, message, done, on_staged=on_staged, sender=sender, asked_at=asked_at)
+        self._store(send, None)
 
     def reply_if_taken(self, mailbox: Mailbox, options: SendOptions, done: ReplyDone) -> bool:
         """If a task has the idempotency id of a SEND, reply to that SEND, and return True.
@@ -424,6 +428,18 @@ class AtomicSends:
             )
         return None
 
+    def _receiving_task(self, send: _Send, task_id: bytes) -> Task:
+        """Return the open task that takes the message. A late answer learns what came first."""
+        mailbox, if_generation = send.mailbox, send.message.options.if_generation
+        try:
+            return self._tasks.check_message(mailbox, task_id, send.message, send.sender)
+        except Mq9Error as failure:
+            asked_at = if_generation if if_generation > 0 else send.asked_at
+            task = self._tasks.store.find(mailbox, task_id)
+            if task is None or asked_at is None:
+                raise
+            raise explained(failure, mailbox, task, asked_at, send.sender) from None
+
     def _stage(self, send: _Send, on_stored: SendDone, fields: dict[str, object]) -> None:
         """Stage the message, its copies for sessions, and its task. Adds to the reply's fields."""
         mailbox, options, message = send.mailbox, send.message.options, send.message
@@ -432,7 +448,7 @@ class AtomicSends:
         task: Task | None = None  # the open task that gets the message
         sender: AnswerRecord | None = None
         if task_id and not is_new:
-            task = self._tasks.check_message(mailbox, task_id, message, send.sender)
+            task = self._receiving_task(send, task_id)
             sender = self._tasks.sender_record(message.header, send.sender)
             options, header = inherit(
                 self._tasks.inputs.options_of(mailbox, task),

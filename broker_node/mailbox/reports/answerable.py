@@ -25,6 +25,18 @@ from mq9.common.config.limits import TREE_PAGE_BYTES
 _NODE_ROWS: Final = 4  # Reading and judging one question is as much work as so many rows.
 
 
+def admits(node: Node, user: Author | None) -> bool:
+    """Whether the open question of a node has no approvers, or the user is one of them."""
+    if node.ask is None or not node.ask.approvers:
+        return True
+    # The names in a question of another cluster are those of its users.
+    return not _is_remote(node) and is_approver(user, node.ask.approvers)
+
+
+def _is_remote(node: Node) -> bool:
+    return node.via is not None or b"@" in node.address
+
+
 class AnswerableQuestions:
     """The view of one user, who may send to the mailbox."""
 
@@ -58,16 +70,15 @@ class AnswerableQuestions:
         return {"questions": questions} if questions else {}
 
     def _is_shown(self, task: bytes, record: TaskRecord, node: Node) -> bool:
-        approvers = node.ask.approvers if node.ask is not None else ()
-        is_remote = node.via is not None or b"@" in node.address
-        # The names in a question of another cluster are those of its users.
-        if approvers and (is_remote or not is_approver(self._user, approvers)):
+        if not admits(node, self._user):
             return False
         if task == self._known_id:
             return True
 
         # The question of a descendant appears only once, if possible at the task that has asked.
-        may_answer_there = node.id != OWN_NODE and not is_remote and self._may("send", node.address)
+        approvers = node.ask.approvers if node.ask is not None else ()
+        is_local_descendant = node.id != OWN_NODE and not _is_remote(node)
+        may_answer_there = is_local_descendant and self._may("send", node.address)
         if may_answer_there and (approvers or self._may("receive", node.address)):
             return False
         caller = record.opening.author

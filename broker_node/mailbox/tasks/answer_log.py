@@ -5,6 +5,7 @@ Each of the two has its own limit, so that many subtasks cannot displace the tas
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from heapq import merge
 from operator import attrgetter
 from typing import Final
@@ -14,7 +15,7 @@ import msgspec
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.state.approvals import AnswerRecord
 from broker_node.mailbox.state.task_record import Task
-from broker_node.mailbox.tasks.task_store import put_row
+from broker_node.mailbox.tasks.task_store import latest_row, put_row
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TaskRow, task_key
 from broker_node.storage.records import verified_payload
@@ -30,6 +31,26 @@ def put_answer(mailbox: Mailbox, task: Task, answered: AnswerRecord) -> None:
     put_row(mailbox, task, kind, number, msgspec.msgpack.encode(answered))
     if number > TASK_ANSWERS_MAX:
         put_row(mailbox, task, kind, number - TASK_ANSWERS_MAX, b"")
+
+
+def first_answer_after(mailbox: Mailbox, task: Task, generation: int) -> AnswerRecord | None:
+    """Return the first of the task's own records after this generation, durable or not."""
+
+    def read(number: int) -> AnswerRecord:
+        row = latest_row(mailbox, task.id, TaskRow.ANSWER, number)
+        return _records.decode(row) if row else AnswerRecord(0)  # The task is being deleted.
+
+    numbers = range(1, task.record.answers + 1)[-TASK_ANSWERS_MAX:]
+    index = bisect_right(numbers, generation, key=lambda number: read(number).generation)
+    return read(numbers[index]) if index < len(numbers) else None
+
+
+def last_answer(mailbox: Mailbox, task: Task) -> AnswerRecord | None:
+    """Return the latest record of a task and its descendants, durable or not."""
+    record = task.record
+    row = latest_row(mailbox, task.id, TaskRow.DESCENDANT_ANSWER, record.descendant_answers)
+    latest = filter(None, (record.last_answer, _records.decode(row) if row else None))
+    return max(latest, key=attrgetter("time_ms"), default=None)
 
 
 def read_answers(mailbox: Mailbox, task: bytes) -> list[AnswerRecord]:

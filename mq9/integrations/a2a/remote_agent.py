@@ -473,7 +473,10 @@ class RemoteAgent:
         except RequestError as failure:
             if question is not None and failure.code == "FORBIDDEN":
                 raise InvalidParamsError(refused_text(failure)) from None
-            if question is None or failure.code not in ("INVALID_REQUEST", "TASK_CHANGED"):
+            if question is not None and failure.code == "TASK_CHANGED":
+                # The broker's text names who has answered, which is not for outside callers.
+                raise InvalidParamsError("the question is closed; read the task again") from None
+            if question is None or failure.code != "INVALID_REQUEST":
                 raise
             raise InvalidParamsError(failure.text) from None
         self._shown.add_message(msg_id)

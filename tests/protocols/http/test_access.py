@@ -223,6 +223,9 @@ def test_user_approves_but_not_through_a_task_token(site: SecuredHttpServer) -> 
     ask()
     (question,) = site.http().get(page)["questions"]
     assert site.http().post(f"{page}/answer", {"answer": True, "id": question["id"]}).status == 200
+    late = {"answer": True, "id": question["id"]}
+    assert site.http().post(f"{page}/answer", late)["error"].endswith("somebody has answered first")
+    assert "a task token of sender has" in sender.post(f"{task}/answer", late)["error"]
     first, second = sender.get(task)["answers"]
     assert (first["user"], first["on_behalf_of"]) == ("sender", "Bob")
     assert ("user" in second, second["token_of"]) == (False, "sender")
