@@ -233,6 +233,11 @@ _ROWS: Final = (
               "the caller has canceled the task."),
     ErrorCode("TASK_CHANGED", TaskChanged, 409, "task {task:.8} has changed: its latest event is {generation}",
               "`if_generation` is not the number of the latest event. Read the task, and decide again."),
+    ErrorCode("NOT_COMPENSATED", RequestError, 409,
+              "the task would repeat work that is not undone: {reason}. Run the compensation "
+              "again (`mq9 task compensate`), or waive it (`mq9 task waive`)",
+              "The compensation of the task or of a subtask has failed, was canceled or is gone, "
+              "so a retry could charge twice. Nothing is changed."),
     ErrorCode("MSG_ID_REUSED", RequestError, 409,
               "this msg_id belongs to {what}, which has another input; use a new msg_id, or get that one with "
               "use_existing (the header mq9-use-existing: 1)",

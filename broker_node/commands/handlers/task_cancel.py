@@ -2,11 +2,25 @@
 
 from __future__ import annotations
 
+from typing import Final
+
+import msgspec
+
+from broker_node.commands.actors import actor_of, check_unchanged
 from broker_node.commands.content import screen_reason
 from broker_node.commands.request import Request
 from broker_node.commands.task_names import audit_first_message, task_in
 from mq9.protocol.reason import short_reason
-from mq9.protocol.requests import decode, task_cancel_decoder
+from mq9.protocol.requests import TaskCancelRequest, decode
+
+
+class ConditionalCancelRequest(TaskCancelRequest, forbid_unknown_fields=True):
+    """With `if_retries`, the request succeeds only if it is the one that cancels the task."""
+
+    if_retries: int | None = None
+
+
+_decoder: Final = msgspec.json.Decoder(ConditionalCancelRequest)
 
 
 def handle(request: Request) -> None:
@@ -14,10 +28,12 @@ def handle(request: Request) -> None:
 
     The worker gets TASK_ENDED for its next request.
     """
-    body = decode(task_cancel_decoder, request.payload)
+    body = decode(_decoder, request.payload)
     task = task_in(request)
     audit_first_message(request, task)
-    mailbox = request.mailbox()
+    mailbox, tasks = request.mailbox(), request.partition.tasks
+    if body.if_retries is not None:
+        check_unchanged(tasks.get_open(mailbox, task), if_retries=body.if_retries)
     reason = screen_reason(request, mailbox, short_reason(body.reason or ""), [task])
-    request.partition.tasks.cancel(mailbox, task, reason, request.finish)
+    tasks.cancel(mailbox, task, reason, request.finish, by=actor_of(request))
     request.record()

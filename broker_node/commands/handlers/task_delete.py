@@ -6,6 +6,7 @@ from functools import partial
 
 from broker_node.base.callbacks import Done
 from broker_node.base.scans import Scan
+from broker_node.commands.actors import check_unchanged, generation_in
 from broker_node.commands.request import Request, id_in
 from broker_node.commands.task_names import task_in
 from broker_node.mailbox.tasks.erasure import STEP_ROWS
@@ -14,7 +15,7 @@ from mq9.errors import NotFound, NotLoaded, error
 
 
 def handle(request: Request) -> None:
-    """Reply: `{error:""}`, once the deletion is durable. The body is ignored.
+    """Reply: `{error:""}`, once the deletion is durable.
 
     What the task has left in other mailboxes is removed in the background.
     """
@@ -27,7 +28,9 @@ def handle(request: Request) -> None:
     ):
         return
     task = task_in(request)
-    scan = delete(request, task, request.finish, request_id=request_id)
+    scan = delete(
+        request, task, request.finish, request_id=request_id, if_generation=generation_in(request)
+    )
     partition.run_after_task(
         mailbox, task, partial(partition.run_scan, request, mailbox, scan), request.fail
     )
@@ -40,7 +43,14 @@ def _exists(request: Request) -> bool:
         return False
 
 
-def delete(request: Request, task_id: bytes, done: Done, *, request_id: bytes = b"") -> Scan:
+def delete(
+    request: Request,
+    task_id: bytes,
+    done: Done,
+    *,
+    request_id: bytes = b"",
+    if_generation: int | None = None,
+) -> Scan:
     """Delete a task in steps. Raises an Mq9Error before any change if that is not possible now."""
     partition, tasks, mailbox = request.partition, request.partition.tasks, request.mailbox()
     task = tasks.get(mailbox, task_id)
@@ -50,6 +60,7 @@ def delete(request: Request, task_id: bytes, done: Done, *, request_id: bytes = 
         yield NotLoaded(lambda resume, _account: commit.then(resume))
         mailbox = request.mailbox()
         task = tasks.get(mailbox, task_id)
+    check_unchanged(task, if_generation=if_generation)
     if not task.record.has_ended:
         raise error("INVALID_REQUEST", reason="the task has not ended; cancel it first")
     tasks.cleanups.check_ended(mailbox, task)

@@ -15,6 +15,7 @@ import msgspec
 
 from broker_node.access.control import Need
 from broker_node.base.scans import Scan
+from broker_node.commands.answer_rights import right_to_answer
 from broker_node.commands.error_texts import reads_errors, reads_errors_of
 from broker_node.commands.request import Request
 from broker_node.commands.task_names import task_in
@@ -24,19 +25,19 @@ from broker_node.mailbox.reports.crowding import has_backlog, has_successor, is_
 from broker_node.mailbox.reports.open_questions import oldest_questions, questions_mark
 from broker_node.mailbox.reports.unread_signals import unread_signals
 from broker_node.mailbox.reports.waiting import WaitExplainer
-from broker_node.mailbox.state.task_record import Task, TaskEvent, TaskRecord
+from broker_node.mailbox.state.task_record import OWN_NODE, Task, TaskEvent, TaskRecord
 from broker_node.mailbox.state.task_watch import TaskWatch
 from broker_node.mailbox.tasks.answer_log import read_answers
 from broker_node.mailbox.tasks.attempt_log import attempts_of
 from broker_node.mailbox.tasks.events import event_fields
 from broker_node.mailbox.tasks.inputs import kept_input
-from broker_node.mailbox.tasks.redaction import redacted_event, redacted_record
+from broker_node.mailbox.tasks.redaction import has_raised_reason, redacted_event, redacted_record
 from broker_node.mailbox.tasks.task_store import TaskStore, keep_ms, snapshot_key
-from broker_node.mailbox.tasks.tree import open_questions
+from broker_node.mailbox.tasks.tree import open_questions, own_node
 from broker_node.partitions.partition import Partition
 from broker_node.storage.layout import TaskRow
 from mq9.common.base.clock import Clock, shown_ms
-from mq9.common.config.features import ANSWER_RECORDS
+from mq9.common.config.features import ANSWER_RECORDS, SETTLED_CLEANUPS
 from mq9.common.config.limits import (
     FETCH_BYTES_MAX,
     FETCH_WAIT_MS_MAX,
@@ -119,7 +120,7 @@ def _on_news(
             if record.result_size <= SCAN_ROW_BYTES:
                 if record.reason and not reads_errors_of(request, mailbox, record, body):
                     record = redacted_record(record)
-                fields = describe_task(task, record, request.partition.clock)
+                fields = _described(request, task, record)
                 fields["events"] = ()
                 _respond(request, mailbox, task, fields, is_read=True)
                 return
@@ -131,6 +132,14 @@ def _on_news(
     request.partition.mailboxes.scans.run(
         request.client.id, scan, request.fail, request.account.name
     )
+
+
+def _described(request: Request, task: bytes, record: TaskRecord) -> dict[str, Any]:
+    """Return the fields of a task. A worker that passes on its reason needs `raised`."""
+    fields = describe_task(task, record, request.partition.clock)
+    if record.reason and record.has_ended and has_raised_reason(record):
+        fields["raised"] = True
+    return fields
 
 
 def _durable_record(request: Request, mailbox: Mailbox, task: bytes) -> TaskRecord:
@@ -163,9 +172,12 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
     )
     message_bytes_left = FETCH_BYTES_MAX // 2
     events = fields["events"] = []
+    shows_users = body.details and reads_errors(request, mailbox, redact=body.redact)
     for generation, event in found:
         visible = redacted_event(event, record) if hides_errors else event
         shown = event_fields(generation, visible, request.partition.clock)
+        if shows_users and event.by:
+            shown["by"] = event.by
         if event.msg_id:
             message_bytes_left -= _add_message(request.partition, mailbox, task, event, shown)
             yield 1
@@ -210,7 +222,7 @@ def _state_fields(
     request: Request, mailbox: Mailbox, task: bytes, record: TaskRecord, body: TaskGetRequest
 ) -> dict[str, Any]:
     """Return the state of the task, with the optional fields that need no scan."""
-    fields = describe_task(task, record, request.partition.clock)
+    fields = _described(request, task, record)
     if body.why or body.details:
         is_receiver = reads_errors(request, mailbox, redact=body.redact)
         fields |= _why(request, mailbox, Task(task, record), is_receiver=is_receiver)
@@ -244,6 +256,8 @@ def _why(request: Request, mailbox: Mailbox, task: Task, *, is_receiver: bool) -
     fields = reasons.fields(task)
     if (choice := task.record.opening.choice) is not None:
         fields["routing"] = visible_routing(request.access, choice.routing)
+    if OWN_NODE in open_questions(task.record):
+        fields |= right_to_answer(request, mailbox, own_node(mailbox, task.id, task.record))
     return fields
 
 
@@ -291,6 +305,10 @@ def _details(
     }
     if is_receiver:
         fields.update(cleanup=record.cleanup.decode(), cleanup_of=record.cleanup_of.decode())
+        fields["waivers"] = [
+            {"time_ms": shown_ms(request.partition.clock, each.time_ms), "by": each.by}
+            for each in record.waivers
+        ]
     if is_receiver and record.letter is not None:
         fields["dead_letter"] = {
             "mail_address": record.letter.address.decode("utf-8", "replace"),
@@ -305,7 +323,11 @@ def _details(
                 "mail_address": address.decode("utf-8", "replace"),
                 "task": parent.decode(),
             }
-    return {name: value for name, value in fields.items() if value}
+    fields = {name: value for name, value in fields.items() if value}
+    # Clients learn from this field that all brokers know `if_retries`, so it is there even as 0.
+    if request.partition.feature_level >= SETTLED_CLEANUPS:
+        fields["retries"] = record.retries
+    return fields
 
 
 def _respond(

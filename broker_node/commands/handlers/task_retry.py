@@ -16,6 +16,7 @@ import msgspec
 
 from broker_node.base.callbacks import Done
 from broker_node.base.scans import Scan
+from broker_node.commands.actors import actor_of
 from broker_node.commands.handlers.task_update import reply_with_state
 from broker_node.commands.quarantine import check_reviewer
 from broker_node.commands.request import Request
@@ -25,6 +26,7 @@ from broker_node.mailbox.tasks.labels import check_rerun
 from broker_node.mailbox.tasks.ledger import evicted
 from broker_node.mailbox.tasks.step_log import drop_steps
 from broker_node.mailbox.tasks.steps import may_have_answer, number_of, read_steps
+from broker_node.mailbox.tasks.undone_steps import UndoneSteps
 from broker_node.mailbox.writing.admission import NewMessage, Offer, Origin, admit
 from broker_node.storage.object_rows import ObjectRow, message_link_key
 from mq9.common.config.features import RESUMED_TASKS, STEPS, SUBTASKS
@@ -72,6 +74,7 @@ class _FoundStep(NamedTuple):
 
     number: int = 0  # The number of the first step with this name; 0 if there is none.
     generation: int | None = None  # The task's generation when the search began.
+    undone: UndoneSteps | None = None  # Only for a task with a clean-up or with subtasks.
 
 
 _decoder: Final = msgspec.json.Decoder(TaskRetryRequest)
@@ -96,13 +99,13 @@ def _release(request: Request, task_id: bytes, if_generation: int | None, done: 
     if not task.record.quarantine or if_generation not in (None, task.record.generation):
         raise error("TASK_CHANGED", task=task_id.decode(), generation=task.record.generation)
     check_reviewer(request, task)
-    tasks.reviews.release(mailbox, task)
+    tasks.reviews.release(mailbox, task, actor_of(request))
     mailbox.backend.commit.then(done)
 
 
 def retry_and_reply(request: Request, task: bytes, plan: RetryPlan) -> None:
     """Find the step at which the task begins, retry it, and end the request."""
-    if plan.from_step and isinstance(plan.from_step, str):
+    if plan.from_step:
         request.partition.check_level(STEPS, "steps")
         scan = _search_and_commit(request, task, plan, plan.from_step)
         request.partition.run_scan(request, request.mailbox(), scan)
@@ -120,29 +123,33 @@ def retry(request: Request, task: bytes, from_step: str | None, done: Done) -> S
         _stage(request, task, RetryPlan(from_step=from_step), found, done)
 
 
-def _search_and_commit(request: Request, task: bytes, plan: RetryPlan, name: str) -> Scan:
-    found = yield from _search(request, task, name)
+def _search_and_commit(request: Request, task: bytes, plan: RetryPlan, step: str | int) -> Scan:
+    found = yield from _search(request, task, step)
     commit_once(request, task, partial(_stage, request, task, plan, found))
 
 
-def _search(request: Request, task: bytes, name: str) -> Generator[int, None, _FoundStep]:
-    """Read the steps until one has this name.
+def _search(request: Request, task: bytes, step: str | int) -> Generator[int, None, _FoundStep]:
+    """Read the steps until one has this name, or all of them if a clean-up may concern them.
 
     An ended task gets no new steps, so the result holds as long as the generation stays the same.
     """
     store = request.partition.tasks.store
-    generation = store.get_durable(request.mailbox(), task).generation
-    after = 0
+    record = store.get_durable(request.mailbox(), task)
+    generation, undone = record.generation, UndoneSteps.of(record)
+    number, after = step if isinstance(step, int) else 0, 0
     while True:
         # Between two iterations, the mailbox can be removed, or dropped from memory.
         mailbox = request.mailbox()
         record = store.get_durable(mailbox, task)
         rows, after = read_steps(mailbox, task, record.log or StepLog(0), after, STEP_PAGE_MAX)
-        number = number_of(rows, name)
+        if not number:
+            number = number_of(rows, str(step))
+        if undone is not None:
+            undone.add(rows)
         yield len(rows) + sum(map(len, rows)) // SCAN_ROW_BYTES
         is_last_page = not after
-        if number or is_last_page:
-            return _FoundStep(number, generation)
+        if is_last_page or (number and undone is None):
+            return _FoundStep(number, generation, undone)
 
 
 def request_id_for(request: Request, task: bytes) -> bytes:
@@ -189,6 +196,7 @@ def _first_dropped(task: Task, from_step: str | int | None, found: _FoundStep) -
         return _DROP_ALL if task.record.cleanup else _KEEP_ALL
     if not from_step:
         return _DROP_ALL
+    check_retry(task, found.generation)  # The task must not have changed since the search.
     if isinstance(from_step, int):
         log = task.record.log
         if log is None or not any(first <= from_step <= last for first, last in log.ranges):
@@ -196,7 +204,6 @@ def _first_dropped(task: Task, from_step: str | int | None, found: _FoundStep) -
                 "INVALID_REQUEST", reason=f"the task has no step with the number {from_step}"
             )
         return from_step
-    check_retry(task, found.generation)  # The task must not have changed since the search.
     if not found.number:
         raise error(
             "INVALID_REQUEST",
@@ -247,14 +254,15 @@ def _stage(
     new_bytes = 0 if corrected is None else len(corrected.header) + len(corrected.payload)
     # This comes first, because making space can evict the task or its input.
     partition.writer.check_overdraft(mailbox, new_bytes)
+    tasks.cleanups.ask_descendants(mailbox, task_id)
     task = tasks.get(mailbox, task_id)
     check_retry(task, plan.if_generation)
     check_rerun(mailbox, task)
     if task.record.task_group:
         partition.check_level(RESUMED_TASKS, "retries in task groups")
         tasks.groups.check_rerun(mailbox, task)
-    tasks.cleanups.check_retry(mailbox, task, has_chosen_step=plan.from_step is not None)
     first_dropped = _first_dropped(task, plan.from_step, found)
+    _check_cleanups(request, task, first_dropped, found.undone or UndoneSteps())
 
     if corrected is None:
         options, reason = _store_same_input(request, task), ""
@@ -270,16 +278,28 @@ def _stage(
         log.has_corrected_input = may_have_answer(mailbox, task.id, log)
         log.corrected_at = log.last if log.ranges else 0
     task.record.retire_cleanup()
-    tasks.reruns.begin(mailbox, task, place, options.ttl_ms, reason=reason)
+    tasks.reruns.begin(mailbox, task, place, options.ttl_ms, reason=reason, by=actor_of(request))
     if corrected is not None:
         tasks.sessions.copy_input(mailbox, task, corrected)
     mailbox.backend.commit.then(done)
+
+
+def _check_cleanups(request: Request, task: Task, first_dropped: int, undone: UndoneSteps) -> None:
+    """Raise an error if the retry would repeat work that a clean-up has not undone."""
+    drops_steps = first_dropped != _KEEP_ALL
+    request.partition.tasks.cleanups.check_retry(
+        request.mailbox(),
+        task,
+        repeats_steps=drops_steps and first_dropped <= undone.last_step,
+        repeats_subtasks=drops_steps and first_dropped <= undone.last_subtask,
+    )
 
 
 def _store_same_input(request: Request, task: Task) -> SendOptions:
     """Stage a copy of the input, and return its options. The copy shares the original's object."""
     mailbox, writer = request.mailbox(), request.partition.writer
     offer = input_offer(request, task, _ORIGIN)
+    offer.header = request.partition.returns.mark_rerun(mailbox, task, offer.header)
     writer.accept(mailbox, admit(writer.mailboxes, offer))
     if offer.link is not None:
         objects = writer.mailboxes.large_objects

@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from broker_node.commands.actors import actor_of, check_unchanged
 from broker_node.commands.content import mark_task, screen_value
 from broker_node.commands.request import Request
 from broker_node.commands.task_names import audit_first_message, task_in
@@ -38,7 +39,14 @@ class TaskSignalRequest(msgspec.Struct, forbid_unknown_fields=True):
     value: msgspec.Raw = msgspec.Raw(b"true")
 
 
-_decoder: Final = msgspec.json.Decoder(TaskSignalRequest)
+class ConditionalSignalRequest(TaskSignalRequest, forbid_unknown_fields=True):
+    """A signal for a task that exists, which can be tied to what its sender has seen."""
+
+    if_generation: int | None = None
+    if_retries: int | None = None
+
+
+_decoder: Final = msgspec.json.Decoder(ConditionalSignalRequest)
 
 
 def handle(request: Request) -> None:
@@ -50,11 +58,21 @@ def handle(request: Request) -> None:
     signal = parse_signal(request, body, request.request_id())
     # The task's first message must be visible, because it shows whether the task is sealed.
     partition.run_when_visible(
-        mailbox, partial(_store, request, mailbox, task_id, signal), request.fail
+        mailbox, partial(_store, request, mailbox, task_id, signal, body), request.fail
     )
 
 
-def _store(request: Request, mailbox: Mailbox, task_id: bytes, signal: Signal) -> None:
+def _store(
+    request: Request,
+    mailbox: Mailbox,
+    task_id: bytes,
+    signal: Signal,
+    body: ConditionalSignalRequest,
+) -> None:
+    task = request.partition.tasks.get(mailbox, task_id)
+    is_repeated = find_signal(mailbox, task, signal.digest)
+    if not is_repeated:
+        check_unchanged(task, if_generation=body.if_generation, if_retries=body.if_retries)
     with mailbox.backend.commit.atomic():
         number, is_duplicate = stage_signal(request, mailbox, task_id, signal)
         reply = success(number=number, duplicate=True) if is_duplicate else success(number=number)
@@ -63,9 +81,8 @@ def _store(request: Request, mailbox: Mailbox, task_id: bytes, signal: Signal) -
 
 def parse_signal(request: Request, body: TaskSignalRequest, request_id: bytes) -> Signal:
     """Validate a signal, and return it in its stored form. Raises an Mq9Error."""
-    signal = Signal(
-        body.name, bytes(body.value), request.partition.clock.wall_ms(), digest_of_id(request_id)
-    )
+    now_ms, digest = request.partition.clock.wall_ms(), digest_of_id(request_id)
+    signal = Signal(body.name, bytes(body.value), now_ms, digest, actor_of(request))
     check_name(signal.name, "the name of a signal")
     check_utf8(signal.value, "the value of a signal")
     if len(signal.value) > TASK_EVENT_BYTES_MAX:

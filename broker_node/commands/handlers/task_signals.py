@@ -74,11 +74,13 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, after: int) -> Scan:
     signals = []
     for number, signal in found:
         value = {"value": msgspec.Raw(signal.value)} if is_receiver else {}
+        sender = {"by": signal.by} if is_receiver and signal.by else {}
         signals.append(
             {
                 "number": number,
                 "name": signal.name,
                 **value,
+                **sender,
                 "time_ms": shown_ms(clock, signal.time_ms),
             }
         )

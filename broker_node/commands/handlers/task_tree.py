@@ -14,11 +14,13 @@ import msgspec
 
 from broker_node.access.control import Need
 from broker_node.base.scans import Scan
+from broker_node.commands.answer_rights import right_to_answer
 from broker_node.commands.error_texts import reads_errors_at
 from broker_node.commands.request import Request
 from broker_node.commands.task_names import task_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.state.task_record import OWN_NODE, TaskRecord
+from broker_node.mailbox.tasks.cleanup_states import state_of_descendant
 from broker_node.mailbox.tasks.ledger import missing_task
 from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.mailbox.tasks.tree import (
@@ -76,7 +78,7 @@ def _reply(
     def describe(node: Node) -> dict[str, object]:
         if node.reason and not reads_errors_at(request, mailbox, node.address, redact=redact):
             node.reason = node.redacted_reason
-        return _describe(request, record, node)
+        return _describe(request, mailbox, record, node)
 
     tasks: list[object] = []
     if not after:  # The first page begins with the task itself.
@@ -119,7 +121,9 @@ def _add_times(mailbox: Mailbox, root: Node) -> Scan:
         yield _ROWS
 
 
-def _describe(request: Request, record: TaskRecord, node: Node) -> dict[str, object]:
+def _describe(
+    request: Request, mailbox: Mailbox, record: TaskRecord, node: Node
+) -> dict[str, object]:
     """Return the fields of one node. `record` is that of the task whose tree the client reads."""
     shown = partial(shown_ms, request.partition.clock)
     fields = place_fields(node)
@@ -127,6 +131,14 @@ def _describe(request: Request, record: TaskRecord, node: Node) -> dict[str, obj
         attempt=node.attempt, created_ms=shown(node.created_ms), updated_ms=shown(node.updated_ms)
     )
     fields["times"] = [{"state": state, "time_ms": shown(time_ms)} for state, time_ms in node.times]
+    if node.runs:
+        fields["worked_ms"] = node.worked_ms
+        fields["runs"] = [
+            {"started_ms": shown(started_ms)} | ({"ended_ms": shown(ended_ms)} if ended_ms else {})
+            for started_ms, ended_ms in node.runs
+        ]
+    if compensation := state_of_descendant(record, node):
+        fields["compensation"] = compensation
     if node.id != OWN_NODE:
         fields.update(
             parent="" if node.parent == record.opening.node else node_name(node.parent),
@@ -144,5 +156,6 @@ def _describe(request: Request, record: TaskRecord, node: Node) -> dict[str, obj
     if node.wait:
         fields["waiting"] = node.wait
     if node.question and not record.has_ended:
-        fields["question"] = question_fields(node, request.partition.clock, record)
+        question = question_fields(node, request.partition.clock, record)
+        fields["question"] = question | right_to_answer(request, mailbox, node)
     return fields

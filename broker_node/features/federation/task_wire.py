@@ -6,6 +6,7 @@ Clusters have different releases: append fields with defaults, never reorder or 
 from __future__ import annotations
 
 from enum import StrEnum
+from itertools import chain
 from typing import Annotated, Final
 
 import msgspec
@@ -15,6 +16,7 @@ from broker_node.features.federation.wire import Number, one_line, read
 from mq9.common.config.limits import (
     QUESTION_FORM_BYTES_MAX,
     SUBTASK_DEPTH_MAX,
+    TASK_ATTEMPTS_KEPT,
     TASK_EVENT_BYTES_MAX,
     TTL_S_MAX,
 )
@@ -115,7 +117,8 @@ def checked_node(node: Node) -> Node:
     """
     ask = node.ask
     counts = [node.created_ms, node.updated_ms, node.generation, node.attempt, node.question_id]
-    counts.append(node.reported_ms)
+    runs = node.runs[-TASK_ATTEMPTS_KEPT:]
+    counts += [node.reported_ms, node.worked_ms or 0, *chain.from_iterable(runs)]
     if node.usage is not None:
         counts += msgspec.structs.astuple(node.usage)
     values = [node.question] if node.question else []
@@ -153,4 +156,7 @@ def checked_node(node: Node) -> Node:
         question_id=node.question_id,
         reported_ms=node.reported_ms,
         is_reason_raised=node.is_reason_raised,
+        cleanup=node.cleanup,
+        runs=runs,
+        worked_ms=node.worked_ms,
     )

@@ -31,6 +31,7 @@ from broker_node.mailbox.state.fetch_request import responding_polls
 from broker_node.mailbox.state.group import WORKING_ROLES, Group, Role
 from broker_node.mailbox.state.task_record import Task, TaskRecord
 from broker_node.mailbox.state.wait_terms import CHILDREN, PAUSED, SIGNAL, SLEEP, Pause, Wait
+from broker_node.mailbox.tasks.cleanup_states import cleanup_state
 from broker_node.mailbox.tasks.ownership import only_reads
 from broker_node.mailbox.tasks.redaction import redacted
 from broker_node.mailbox.tasks.roles import advice_for
@@ -202,6 +203,9 @@ class WaitExplainer:
             "waiting": reason,
             **pause_fields(pause, self._clock),
             "key": fair_key_of(self._partition, self._mailbox, task),
+            "compensation": cleanup_state(
+                self._partition.tasks.store, self._mailbox, task.record, is_durable=True
+            ),
         }
         return {name: value for name, value in fields.items() if value}
 
@@ -263,7 +267,9 @@ class WaitExplainer:
         until = "another worker version connects"
         if pause.call:
             until += ", or an operator decides"
-        cause = pause.reason if self._is_receiver else redacted(pause.reason, is_raised=False)
+        cause = pause.reason
+        if not self._is_receiver:
+            cause = redacted(cause, is_raised=pause.is_raised)
         reason = _reason(PAUSED, f"paused until {until}: {cause}")
         if not self._is_receiver:
             return reason

@@ -24,6 +24,7 @@ from broker_node.mailbox.state.wait_terms import Pause, Wait
 from broker_node.storage.layout import TaskRow, without_owner
 from broker_node.storage.object_rows import ObjectRow
 from mq9.common.config.limits import START_WITHIN_S_DEFAULT, SUBTASK_CHECK_S, TASK_ATTEMPTS_KEPT
+from mq9.protocol.repairs import Compensation
 from mq9.protocol.task_states import ASKING, ENDED, TaskState
 from mq9.protocol.usage import Usage
 
@@ -44,8 +45,9 @@ class TaskEvent(msgspec.Struct, array_like=True, gc=False):
     tier: int = 0  # With `msg_id`, the message that has caused the event.
     msg_id: int = 0  # 0 if no message has.
     ask: Ask | None = None
-    # The reason is the error of an attempt (redaction.py). None in the rows of release 0.11.
+    # The reason has the text of an exception (redaction.py). None in the rows of release 0.11.
     is_raised: bool | None = None
+    by: str = ""  # The user whose request has caused the event, unless that is its worker.
 
 
 class Attempt(msgspec.Struct, array_like=True, gc=False):
@@ -63,6 +65,11 @@ class Attempt(msgspec.Struct, array_like=True, gc=False):
     fence: int = 0  # With `lease_ms`, the fencing token and the length of its lease.
     lease_ms: int = 0
     is_paused: bool = False
+
+    @property
+    def worked_ms(self) -> int:
+        """How long the worker has had the task; 0 while it still has it."""
+        return 0 if self.outcome is None else max(self.ended_ms - self.started_ms, 0)
 
     def end_with_wait(self, now_ms: int, generation: int = 0) -> None:
         """End the attempt without a failure. `generation` names the event with the reason."""
@@ -96,6 +103,16 @@ class Letter(msgspec.Struct, array_like=True, frozen=True):
     address: bytes
     tier: int
     msg_id: int
+
+
+class Waiver(msgspec.Struct, array_like=True, frozen=True):
+    """Who has let a task start over without its clean-up.
+
+    Stored as a msgpack array: append fields with defaults.
+    """
+
+    time_ms: int
+    by: str
 
 
 class MemberState(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -142,6 +159,8 @@ class Family(msgspec.Struct, array_like=True):
     has_crowded_child: bool = False  # The mailbox of a finished child needs space.
     freed: int = 0  # How many descendants a snapshot has replaced.
     freed_in: frozenset[bytes] = frozenset()  # The mailboxes of the freed children.
+    # By node, the generations of the descendants whose clean-ups are waived for this task.
+    waived: dict[int, int] = {}
 
     def set_question(self, node: int, *, is_open: bool) -> None:
         """Close the earlier question of a node, and number a new one if `is_open`."""
@@ -374,6 +393,18 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     # task_store.py: the number of the latest question that this index has seen.
     indexed_question: int = 0
     is_reason_raised: bool | None = None  # redaction.py: `is_raised` of the latest event.
+    had_unmarked_event: bool = False  # See `has_unmarked_events`.
+
+    @property
+    def has_unmarked_events(self) -> bool:
+        """Whether release 0.11 or an earlier one has stored an event of this task."""
+        return self.had_unmarked_event or (self.generation > 0 and self.is_reason_raised is None)
+
+    # cleanups.py: COMPLETED or WAIVED. It outlasts the clean-up task, which can be deleted first.
+    settled_cleanup: Compensation = Compensation.NONE
+    waivers: tuple[Waiver, ...] = ()  # cleanups.py: the latest ones, also from before its retries.
+    retries: int = 0  # reruns.py: how often the task has started again after an end.
+    earlier_work_ms: int = 0  # tasks.py: `worked_ms` of the attempts that `attempts` has lost.
 
     # --- Transitions: events ----------------------------------------------------------------------
 
@@ -385,6 +416,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
         """
         state = self.state = event.state
         self.reason = event.reason
+        self.had_unmarked_event = self.has_unmarked_events
         self.is_reason_raised = event.is_raised = event.is_raised is True
         self.generation += 1
         event.time_ms = self.updated_ms
@@ -534,6 +566,8 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
             lease_ms=lease.length_ms,
         )
         if self.attempts:
+            if len(self.attempts) >= TASK_ATTEMPTS_KEPT:
+                self.earlier_work_ms += self.attempts[0].worked_ms
             self.attempts = (*self.attempts[1 - TASK_ATTEMPTS_KEPT :], attempt)
         else:
             self.attempts = (attempt,)
@@ -702,6 +736,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
         The steps, the children and the history of attempts stay.
         """
         self.rerun_id = msg_id
+        self.retries += 1
         self.messages = [(tier, msg_id)]
         self.processed = 0
         self.first = self.options = self.input = None
@@ -732,12 +767,24 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     def record_cleanup(self, cleanup_id: bytes) -> None:
         """Remember the clean-up task that the end of this task has opened."""
         self.cleanup = cleanup_id
+        self.settled_cleanup = Compensation.NONE
+
+    def settle_cleanup(self, outcome: Compensation) -> None:
+        """Record that the clean-up has completed, or is waived."""
+        self.settled_cleanup = outcome
+
+    def add_waiver(self, waiver: Waiver, descendants: dict[int, int]) -> None:
+        """Record who has waived, and the nodes and generations of the descendants concerned."""
+        self.waivers = (*self.waivers[1 - _CLEANUPS_KEPT :], waiver)
+        if descendants:
+            self.ensure_family().waived |= descendants
 
     def retire_cleanup(self) -> None:
         """Detach the clean-up task of a task that runs again.
 
         Its id stays for an erasure, because the clean-up task has a copy of the input.
         """
+        self.settled_cleanup = Compensation.NONE
         if self.cleanup:
             self.earlier_cleanups = (*self.earlier_cleanups[1 - _CLEANUPS_KEPT :], self.cleanup)
             self.cleanup = b""

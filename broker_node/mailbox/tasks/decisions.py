@@ -67,7 +67,13 @@ class Decisions:
         return (RUN,) if self._is_sealed(mailbox, task) else DECISIONS
 
     def decide(
-        self, mailbox: Mailbox, task_id: bytes, decision: Decision, *, if_generation: int
+        self,
+        mailbox: Mailbox,
+        task_id: bytes,
+        decision: Decision,
+        *,
+        if_generation: int,
+        by: str = "",
     ) -> None:
         """Store a decision and resume the task, in an atomic block. Raises before any change.
 
@@ -92,7 +98,7 @@ class Decisions:
         check_task_capacity(self._writer, mailbox, task, self._steps.size_of(rows))
         record.ensure_log().has_sealed_decision = self._is_sealed(mailbox, task)
         self._steps.append(mailbox, task, rows, link=None)
-        self._versions.end_pause(mailbox, task, reason=_EVENT_REASONS[decision])
+        self._versions.end_pause(mailbox, task, reason=_EVENT_REASONS[decision], by=by)
 
     def _is_sealed(self, mailbox: Mailbox, task: Task) -> bool:
         first = self._inputs.find(mailbox, task, may_have_expired=True)

@@ -55,6 +55,8 @@ class DropLetter(Note, frozen=True, tag=5):
     """To a dead-letter mailbox: the task runs again."""
 
     letter: Letter
+    user: str = ""  # Who has released or retried the task.
+    has_ended: bool = False  # The task does not run: it has ended during its review.
 
 
 class Probe(Note, frozen=True, tag=6):
@@ -78,6 +80,7 @@ class Signal(msgspec.Struct, array_like=True, frozen=True):
     value: bytes  # The value as JSON.
     time_ms: int
     digest: int  # The digest of the idempotency id; 0 if there is none.
+    by: str = ""  # The user who has sent it.
 
     @property
     def content(self) -> bytes:

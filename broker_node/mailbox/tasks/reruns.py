@@ -16,6 +16,7 @@ from broker_node.mailbox.state.task_record import Letter, Task, TaskEvent
 from broker_node.mailbox.tasks.labels import on_rerun
 from broker_node.mailbox.tasks.notes import DropLetter, LetterStored
 from broker_node.mailbox.tasks.task_store import TaskStore
+from broker_node.mailbox.writing.letter_outcomes import Removal, record_outcome, removal_of
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
 from mq9.errors import Mq9Error
@@ -38,6 +39,7 @@ class Reruns:
         ttl_ms: int,
         *,
         reason: str = "",
+        by: str = "",
     ) -> None:
         """Start an ended task again. `place` is the tier and id of its new, staged input."""
         tier, msg_id = place
@@ -51,11 +53,11 @@ class Reruns:
         record.begin_rerun(tier, msg_id, deadline_ms)
         if record.log is not None:
             self._store.drop_stale_snapshot(mailbox, task)
-        event = TaskEvent(TaskState.SUBMITTED, reason=reason, tier=tier, msg_id=msg_id)
+        event = TaskEvent(TaskState.SUBMITTED, reason=reason, tier=tier, msg_id=msg_id, by=by)
         self._store.stage(mailbox, task, event)
         on_rerun(mailbox, task)
         if letter is not None:
-            self._request_drop(mailbox, task, letter)
+            self._request_drop(mailbox, task, letter, by)
 
     # --- Dead letters -----------------------------------------------------------------------------
 
@@ -77,8 +79,8 @@ class Reruns:
             task.record.record_dead_letter(note.letter)
             self._store.stage(mailbox, task, None)
 
-    def _request_drop(self, mailbox: Mailbox, task: Task, letter: Letter) -> None:
-        note = DropLetter(task.id, letter)
+    def _request_drop(self, mailbox: Mailbox, task: Task, letter: Letter, user: str = "") -> None:
+        note = DropLetter(task.id, letter, user)
         self._transfers.send_note(mailbox.backend, mailbox.address, letter.address, note)
 
     def drop_letter(self, failure: Mq9Error | None, mailbox: Mailbox, note: DropLetter) -> None:
@@ -93,5 +95,11 @@ class Reruns:
         task_line = b"\r\nmq9-dead-letter-task: %b\r\n" % note.task
         with suppress(Mq9Error):  # The letter is being deleted, or stays in an archive.
             message = self._writer.fetcher.reader.read(mailbox, letter.tier, letter.msg_id, 0)
-            if message is not None and task_line in message.header:
+            if message is None or task_line not in message.header:
+                return
+            removal = removal_of(message.header, is_sent_on=True)
+            if note.has_ended:
+                removal = Removal.WITHDRAWN
+            with mailbox.backend.commit.atomic():
                 self._writer.deleter.delete(mailbox, letter.msg_id, ignore_result)
+                record_outcome(self._writer.mailboxes, mailbox, letter.msg_id, removal, note.user)

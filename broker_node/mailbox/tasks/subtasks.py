@@ -8,6 +8,7 @@ reasons.
     cause                                    note
     a subtask has a new state or question    Report to each ancestor, which stores it as a node
     a subtask waits, or has called a model   Report
+    the clean-up of a subtask ends or runs   Report
     a subtask is open, or would expire       Report, every SUBTASK_CHECK_S
     its parent is gone or has completed      Dismiss in reply; only then can the child expire
     a task with children has ended           Cancel to each child, in steps
@@ -37,6 +38,7 @@ from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, StorageBackend, TaskOpening
 from broker_node.mailbox.state.task_record import OWN_NODE, Task, TaskEvent, TaskRecord
 from broker_node.mailbox.tasks.answer_log import put_answer
+from broker_node.mailbox.tasks.cleanup_states import cleanup_state
 from broker_node.mailbox.tasks.labels import label_as_freed
 from broker_node.mailbox.tasks.notes import Cancel, Dismiss, Lost, Probe, Report
 from broker_node.mailbox.tasks.task_groups import TaskGroups
@@ -54,9 +56,10 @@ from broker_node.storage.interface import Table
 from broker_node.storage.layout import StepRow, TaskRow, step_key
 from broker_node.storage.records import with_checksum
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import STEPS
+from mq9.common.config.features import SETTLED_CLEANUPS, STEPS
 from mq9.common.config.limits import SUBTASK_CHECK_S, SUBTASK_DEPTH_MAX, SUBTASKS_MAX
 from mq9.errors import Mq9Error, StorageError, error
+from mq9.protocol.repairs import Compensation
 from mq9.protocol.task_states import ENDED, TaskState
 from mq9.protocol.usage import Usage
 
@@ -284,13 +287,34 @@ class Subtasks:
             note = Probe(task_id, mailbox.address, task.id, OWN_NODE)
             self._transfers.send_note(mailbox.backend, mailbox.address, address, note)
 
+    def is_remote(self, node: Node) -> bool:
+        """Whether a descendant is in another cluster."""
+        return node.via is not None or self._transfers.is_remote(node.address)
+
+    def ask(self, mailbox: Mailbox, task_id: bytes, nodes: Iterable[Node]) -> None:
+        """Let these descendants report again, or learn that they are gone.
+
+        Replies can arrive at once, so the caller must read the task afterwards.
+        """
+        for node in nodes:
+            for named in (OWN_NODE, node.id):  # The first asks for a Report, the second for Lost.
+                note = Probe(node.task, mailbox.address, task_id, named)
+                self._transfers.send_note(mailbox.backend, mailbox.address, node.address, note)
+
     def on_lost(self, mailbox: Mailbox, note: Lost) -> None:
         """Count a child as canceled, because it has vanished with its mailbox."""
         task, old = self._store.find(mailbox, note.task), latest_node(mailbox, note.task, note.node)
-        if task is not None and old is not None and old.state not in ENDED:
+        if task is None or old is None:
+            return
+        # A clean-up task has vanished too.
+        is_cleaning = old.cleanup is Compensation.OPEN
+        node = replace(old, cleanup=Compensation.LOST if is_cleaning else old.cleanup)
+        if node.cleanup is None:
+            node.cleanup = Compensation.NONE
+        if old.state not in ENDED:
             now_ms = self._clock.wall_ms()
             node = replace(
-                old,
+                node,
                 state=TaskState.CANCELED,
                 updated_ms=now_ms,
                 reason=_DELETED,
@@ -299,6 +323,7 @@ class Subtasks:
                 ask=None,
                 wait="",
             )
+        if node != old:
             self._put(mailbox, task, old, node)
 
     def _plan_step(self, mailbox: Mailbox, task: Task, after: int | None) -> None:
@@ -384,6 +409,11 @@ class Subtasks:
         if task.record.opening.ancestors and task.record.state is TaskState.WORKING:
             self._report(mailbox, task, node_of(mailbox, task.id, task.record, b""))
 
+    def report_cleanup(self, mailbox: Mailbox, task: Task) -> None:
+        """Tell the ancestors of an ended task that its clean-up has a new state."""
+        if task.record.has_parent and task.record.has_ended:
+            self._report(mailbox, task, node_of(mailbox, task.id, task.record, b""))
+
     def on_probe(
         self, backend: StorageBackend, address: bytes, mailbox: Mailbox | None, note: Probe
     ) -> None:
@@ -410,6 +440,9 @@ class Subtasks:
 
     def _report(self, mailbox: Mailbox, task: Task, node: Node) -> None:
         """Send the node to each ancestor, the parent first, without texts that it may not see."""
+        # A leader of an earlier release would never report the end of the clean-up.
+        if self._mailboxes.owner.feature_level >= SETTLED_CLEANUPS:
+            node.cleanup = cleanup_state(self._store, mailbox, task.record)
         for level, (address, ancestor) in enumerate(reversed(task.record.opening.ancestors)):
             check = self._mailboxes.access.other_line(node.address, address)
             shown = node.with_permitted_refusal(check)

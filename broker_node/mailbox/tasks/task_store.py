@@ -200,7 +200,7 @@ class TaskListener(Protocol):
         """A task of a task group has a new state or a new question."""
 
     def on_related(self, mailbox: Mailbox, task: Task, event: TaskEvent) -> None:
-        """A task with ancestors, children or questions has a new state or a new question.
+        """A clean-up task, or one with ancestors, children or questions, has news of its state.
 
         The record is already staged. A listener that changes it must stage it again.
         """
@@ -435,7 +435,7 @@ class TaskStore:
 
         # 4. Tell ancestors and children. This comes last, because their replies can arrive at once,
         # and stage this task again (subtasks.py).
-        if event is not None and (record.family or record.opening.ancestors):
+        if event is not None and (record.family or record.opening.ancestors or record.cleanup_of):
             self._tell_relatives(mailbox, task, event, previous_state)
 
     def index_questions(self, mailbox: Mailbox, task: Task) -> None:

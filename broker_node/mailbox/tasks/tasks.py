@@ -71,6 +71,7 @@ from broker_node.mailbox.model import (
     Transfer,
 )
 from broker_node.mailbox.reading.group_store import GroupStore
+from broker_node.mailbox.reading.release import Release
 from broker_node.mailbox.routing.pins import Pins
 from broker_node.mailbox.shared.survey import Scout
 from broker_node.mailbox.state.approvals import AnswerRecord, claim_in, record_of
@@ -132,6 +133,7 @@ from broker_node.mailbox.tasks.overdraft import check_outcome_capacity, check_ta
 from broker_node.mailbox.tasks.ownership import WORK, Ownership, Use
 from broker_node.mailbox.tasks.packer import Packer
 from broker_node.mailbox.tasks.ranking import Ranking
+from broker_node.mailbox.tasks.redaction import is_reported_as_raised
 from broker_node.mailbox.tasks.references import References
 from broker_node.mailbox.tasks.rerouting import Rerouting
 from broker_node.mailbox.tasks.reruns import Reruns
@@ -157,11 +159,12 @@ from broker_node.storage.object_rows import ObjectLink, ObjectRow
 from mq9.access.principal import NO_ACTOR, Author
 from mq9.common.base.clock import shown_ms
 from mq9.common.config.features import ANSWER_RECORDS, STEPS, SUBTASKS, TASK_LABELS
-from mq9.common.config.limits import RECLAIM_PER_TICK, TASK_MESSAGES_MAX
+from mq9.common.config.limits import RECLAIM_PER_TICK, SUBTASK_CHECK_S, TASK_MESSAGES_MAX
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.protocol.headers import is_sealed, task_in, with_lines, with_task, without_task
 from mq9.protocol.message import Fetched, StoredMessage
 from mq9.protocol.options import SendOptions
+from mq9.protocol.returned import is_for_group
 from mq9.protocol.task_states import ASKING, ENDED, ENDED_WITHOUT_RESULT, TaskState
 
 # Each access to a member of an enum takes as long as a call, so the hot path uses constants.
@@ -192,7 +195,7 @@ class Tasks:
             writer.mailboxes, self.store, transfers, self.groups, self._on_node
         )
         self.inputs = Inputs(writer, self.store)
-        self.cleanups = Cleanups(writer, self.store, self.inputs)
+        self.cleanups = Cleanups(writer, self.store, self.inputs, self.subtasks)
         self._steps = Steps(writer, self.inputs)
         self._packer = Packer(writer.mailboxes, self.store)
         self._waits = Waits(writer, self.store, self.inputs, self.subtasks)
@@ -243,8 +246,10 @@ class Tasks:
         self.watches.on_changed(mailbox, task_id)
 
     def on_related(self, mailbox: Mailbox, task: Task, event: TaskEvent) -> None:
-        """Tell the ancestors and children of a task about its event."""
+        """Tell the ancestors and children of a task about its event, or the task it undoes."""
         self.subtasks.on_state(mailbox, task, event)
+        if task.record.cleanup_of:
+            self.cleanups.on_state(mailbox, task)
 
     def on_rank(self, mailbox: Mailbox, task: Task) -> None:
         """Update the place of a task in the order of eviction."""
@@ -261,6 +266,8 @@ class Tasks:
         # The parent must not count on a result that is gone.
         if record.has_parent and (is_erased or record.state is TaskState.COMPLETED):
             self.subtasks.on_deleted(mailbox, task)
+        if record.cleanup_of:
+            self.cleanups.on_state(mailbox, task)
         self._references.on_deleted(mailbox, task)
         remove_if_expired(self._writer, mailbox, task)
 
@@ -875,11 +882,11 @@ class Tasks:
         mailbox: Mailbox,
         group: Group,
         deliveries: Iterable[Delivery],
-        reason: str | None = None,
+        release: Release | None = None,
     ) -> None:
         """Make the tasks of these messages `submitted` again, because no worker has them.
 
-        With a `reason`, the attempt has not failed: the worker has handed the task back, or put it
+        With a `release`, the attempt has not failed: the worker has handed the task back, or put it
         off. Without one, the event gets the reason of the latest failure of the delivery, and the
         attempt counts as failed if there is such a reason.
         """
@@ -888,7 +895,7 @@ class Tasks:
             is_running = record.state is _WORKING and record.pause is None
             if not is_running:
                 continue
-            is_postponed = reason is not None and delivery.state == DELAYED
+            is_postponed = release is not None and delivery.state == DELAYED
             if is_postponed and record.attempts:
                 record.attempts[-1].end_with_wait(self._clock.wall_ms(), record.generation + 1)
             # A worker *declines* a task that it cannot decrypt (reading/declines.py).
@@ -896,14 +903,16 @@ class Tasks:
             if decline is not None and decline.is_rejected and record.attempts:
                 record.attempts[-1].reject(self._clock.wall_ms(), record.generation + 1)
             failures = group.stored[task.current].attempts
-            if reason is not None:
-                text = reason
+            if release is not None:
+                text = release.reason
+                is_raised = is_reported_as_raised(text, record, stated=release.is_raised)
                 self.note_deferred(mailbox, task)
             else:
                 text = failures[-1][1] if failures else ""  # The reason of the latest failure.
+                is_raised = True
                 if text:
                     record.count_failed_attempt()
-            event = TaskEvent(_SUBMITTED, reason=text, is_raised=reason is None)
+            event = TaskEvent(_SUBMITTED, reason=text, is_raised=is_raised)
             self.store.change(mailbox, task, event)
 
     def note_deferred(self, mailbox: Mailbox, task: Task) -> None:
@@ -1042,7 +1051,7 @@ class Tasks:
         event = None
         if not record.generation or update.is_event:  # Each task begins with an event.
             event = TaskEvent(state, reason=update.reason, event=update.event, ask=update.ask)
-            event.is_raised = update.is_raised
+            event.is_raised = is_reported_as_raised(update.reason, record, stated=update.is_raised)
         elif not update.changes_rows:
             done(None)  # The request has only renewed the lease.
             return
@@ -1229,8 +1238,10 @@ class Tasks:
                     return group, delivery, delivery.lease
         raise error("DELIVERY_LOST", msg_id=msg_id)
 
-    def cancel(self, mailbox: Mailbox, task_id: bytes, reason: str, done: Done) -> None:
-        """Cancel a task, and call `done` when that is durable.
+    def cancel(
+        self, mailbox: Mailbox, task_id: bytes, reason: str, done: Done, *, by: str = ""
+    ) -> None:
+        """Cancel a task for the user `by`, and call `done` when that is durable.
 
         A client may repeat the request after a lost reply, so a canceled task is no error.
         """
@@ -1238,7 +1249,7 @@ class Tasks:
         is_repeated = task is not None and task.record.state is TaskState.CANCELED
         if not is_repeated:
             task = self.get_open(mailbox, task_id)
-            self.store.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=reason))
+            self.store.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=reason, by=by))
         mailbox.backend.commit.then(done)
 
     # --- Delayed tasks ----------------------------------------------------------------------------
@@ -1351,7 +1362,9 @@ class Tasks:
             with mailbox.backend.commit.atomic():
                 if self._references.keep_if_linked(mailbox, task):
                     return 2 * _CHANGE_ROWS
-        if is_over and not task.record.task_group:
+        if is_over and task.record.cleanup_of and self.cleanups.may_run_again(mailbox, task):
+            task.record.plan_check(now_ms + SUBTASK_CHECK_S * 1000)
+        elif is_over and not task.record.task_group:
             return self.store.delete(mailbox, task, ignore_result)
         self.store.change(mailbox, task, None)
         return _CHANGE_ROWS
@@ -1406,9 +1419,10 @@ def _lease_for_reader(
     """Lease the message of a task as an ordinary one, to a group that does not own the task.
 
     Such a group only observes the mailbox. It skips the messages that the broker has added for the
-    owner: the placeholders after waits, and clean-up tasks.
+    owner: the placeholders after waits, clean-up tasks, and the repeated input of a retry.
     """
-    if is_continuation(task, message) or task.record.cleanup_of:
+    is_for_owner = is_continuation(task, message) or task.record.cleanup_of
+    if is_for_owner or not is_for_group(message.header, group.name):
         _skip(mailbox, group, delivery)
         return None
     group.lease(lease, delivery)

@@ -14,16 +14,17 @@ import msgspec
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.state.approvals import AnswerRecord
 from broker_node.mailbox.state.questions import Ask
-from broker_node.mailbox.state.task_record import OWN_NODE, TaskRecord
+from broker_node.mailbox.state.task_record import OWN_NODE, Task, TaskRecord
 from broker_node.mailbox.state.wait_terms import PAUSED
-from broker_node.mailbox.tasks.redaction import has_raised_reason, redacted
+from broker_node.mailbox.tasks.redaction import has_raised_reason, is_raised_by_words, redacted
 from broker_node.mailbox.tasks.task_store import TaskStore, latest_row
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TaskRow, task_key
 from broker_node.storage.records import verified_payload
 from mq9.common.base.clock import Clock
-from mq9.common.config.limits import TREE_PAGE_BYTES, TREE_TIMES_KEPT
+from mq9.common.config.limits import SUBTASKS_MAX, TREE_PAGE_BYTES, TREE_TIMES_KEPT
 from mq9.policy.checks import Action, Check
+from mq9.protocol.repairs import Compensation
 from mq9.protocol.task_states import ASKING, ENDED, TaskState
 from mq9.protocol.usage import Usage
 
@@ -61,6 +62,10 @@ class Node(msgspec.Struct, array_like=True):
     reported_ms: int = 0  # When another cluster has sent this state, by its own clock.
     answered: AnswerRecord | None = None  # Who has given the latest answer to the task.
     is_reason_raised: bool | None = None  # See `TaskEvent.is_raised`.
+    cleanup: Compensation | None = None  # None if the task has not said it, as in release 0.11.
+    # The start and the end of its latest attempts. The end is 0 while a worker has the task.
+    runs: tuple[tuple[int, int], ...] = ()
+    worked_ms: int | None = None  # The sum of all ended attempts; None in release 0.11.
 
     @property
     def redacted_reason(self) -> str:
@@ -68,7 +73,8 @@ class Node(msgspec.Struct, array_like=True):
         is_raised = self.is_reason_raised
         if is_raised is None:  # Release 0.11 has not said it.
             is_after_attempts = self.state is TaskState.FAILED and self.attempt > 1
-            is_raised = is_after_attempts or self.state is TaskState.SUBMITTED
+            may_be_of_attempt = is_after_attempts or self.state is TaskState.SUBMITTED
+            is_raised = may_be_of_attempt or is_raised_by_words(self.reason)
         return redacted(self.reason, is_raised=is_raised)
 
     @property
@@ -153,6 +159,11 @@ def node_of(mailbox: Mailbox, task: bytes, record: TaskRecord, event: bytes) -> 
         answered=record.last_answer,
         is_reason_raised=has_raised_reason(record),
         usage=record.log.usage if record.log is not None else None,
+        runs=tuple(
+            (each.started_ms, 0 if each.outcome is None else each.ended_ms)
+            for each in record.attempts
+        ),
+        worked_ms=record.earlier_work_ms + sum(each.worked_ms for each in record.attempts),
     )
 
 
@@ -168,6 +179,20 @@ def read_nodes(mailbox: Mailbox, task: bytes, after: int, limit: int) -> list[No
     stop = task_key(mailbox.id, task, TaskRow.NODE + 1)
     rows = mailbox.backend.store.scan(Table.TASK, start, stop, limit, TREE_PAGE_BYTES)
     return [_nodes.decode(verified_payload(key, row)) for key, row in rows]
+
+
+def latest_descendants(mailbox: Mailbox, task: Task) -> list[Node]:
+    """Return all descendants with their latest changes, also if these are not durable."""
+    if task.record.family is None or not task.record.family.descendants:
+        return []
+    start = task_key(mailbox.id, task.id, TaskRow.NODE, 1)
+    stop = task_key(mailbox.id, task.id, TaskRow.NODE + 1)
+    keys = set(mailbox.backend.store.keys(Table.TASK, start, stop, SUBTASKS_MAX))
+    keys.update(
+        key for table, key in mailbox.staged.rows if table is Table.TASK and start <= key < stop
+    )
+    nodes = (latest_node(mailbox, task.id, int.from_bytes(key[-8:])) for key in sorted(keys))
+    return [node for node in nodes if node is not None]
 
 
 def own_node(mailbox: Mailbox, task: bytes, record: TaskRecord) -> Node:

@@ -143,13 +143,13 @@ class WorkerVersions:
         group.reserve(delivery, terms_of(record))
         self._fetcher.wake(mailbox)
 
-    def resume(self, mailbox: Mailbox, task_id: bytes) -> bool:
+    def resume(self, mailbox: Mailbox, task_id: bytes, *, by: str = "") -> bool:
         """Let all versions try a task again, in an atomic block. Returns whether it was paused."""
         self.load_groups(mailbox)
         task = self._store.find(mailbox, task_id)
         if task is None or task.record.pause is None:
             return False
-        self.end_pause(mailbox, task, reason="")
+        self.end_pause(mailbox, task, reason="", by=by)
         return True
 
     def load_groups(self, mailbox: Mailbox) -> None:
@@ -157,10 +157,10 @@ class WorkerVersions:
         if not mailbox.groups_loaded:
             self._fetcher.groups.load(mailbox)
 
-    def end_pause(self, mailbox: Mailbox, task: Task, *, reason: str) -> None:
+    def end_pause(self, mailbox: Mailbox, task: Task, *, reason: str, by: str) -> None:
         """Stage a paused task as submitted, and offer it to all versions. Needs an atomic block."""
         task.record.ensure_log().refused = ()
-        self._store.stage(mailbox, task, TaskEvent(TaskState.SUBMITTED, reason=reason))
+        self._store.stage(mailbox, task, TaskEvent(TaskState.SUBMITTED, reason=reason, by=by))
         group = mailbox.groups.get(task.record.group or "")
         if group is not None and group.is_reserved(task.current):
             group.unreserve([group.separate_by_id()[task.current]])

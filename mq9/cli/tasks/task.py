@@ -7,6 +7,7 @@ The other verbs have modules of their own:
     task_stream.py  stream
     task_search.py  count, and the filters that select tasks
     task_repair.py  retry, cancel, resume, decide and rm
+    task_compensation.py  compensate and waive
     task_replay.py  replay
 
 `task_values.py`, `task_steps.py` and `task_pause.py` make the texts that they share.
@@ -53,8 +54,17 @@ from mq9.cli.messages.send import (
     SessionAddress,
     work_options,
 )
-from mq9.cli.tasks import task_repair, task_replay, task_search, task_show, task_stream, task_watch
+from mq9.cli.tasks import (
+    task_compensation,
+    task_repair,
+    task_replay,
+    task_search,
+    task_show,
+    task_stream,
+    task_watch,
+)
 from mq9.cli.tasks.input_lines import read_inputs
+from mq9.cli.tasks.late_answers import late_text
 from mq9.cli.tasks.task_pause import PAUSED, waiting_text
 from mq9.cli.tasks.task_search import SearchSession, addresses_of
 from mq9.cli.tasks.task_show import questions_in, tree_of
@@ -88,6 +98,7 @@ app.add_command(task_watch.app.commands["watch"])
 app.add_command(task_replay.app.commands["replay"])
 app.add_command(task_search.app.commands["count"])
 app.commands.update(task_repair.app.commands)
+app.commands.update(task_compensation.app.commands)
 groups = Verbs("group", help="Follow, answer or cancel a task group from `mq9 task submit-many`.")
 app.add_command(groups)
 
@@ -352,6 +363,9 @@ def _reason_text(task: TaskStatus) -> str:
         reason = f"due {output.time_text(task.due_ms / 1000)}"
     else:
         reason = waiting_text(task) or task.reason
+    if task.compensation:
+        compensation = task_compensation.compensation_text(task.compensation)
+        reason = "; ".join(filter(None, (compensation, reason)))
     if task.warnings:
         reason = "; ".join(filter(None, (reason, f"replay warnings: {task.warnings}")))
     return reason
@@ -414,7 +428,7 @@ async def answer(
         # The id in `asked` proves nothing: a repeated command would find the next question.
         is_accepted = await task.answer(value, question=question, on_behalf_of=on_behalf_of)
         if not is_accepted:
-            raise click.ClickException("the task does not wait for an answer")
+            raise click.ClickException(await late_text(task, question or (asked and asked.id)))
     output.result({"answered": task_id}, None, as_json=session.json)
 
 

@@ -1,7 +1,7 @@
 """`mq9 task show`: why a task has failed or waits.
 
 The output has up to five sections: a summary with the open questions, the attempts, the tree of
-subtasks, the timeline of events and steps, and the commands that repair a paused task.
+subtasks, the timeline of events and steps, and the commands that repair the task.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import msgspec
 from mq9.cli.common import output
 from mq9.cli.common.command import Session, command, own_mailbox
 from mq9.cli.common.parameters import option
+from mq9.cli.tasks.task_compensation import compensation_text, remedy_lines
 from mq9.cli.tasks.task_pause import repair_lines
 from mq9.cli.tasks.task_steps import (
     ARRIVAL,
@@ -63,6 +64,7 @@ _DETAILS: Final = (
     "attempts",
     "cleanup",
     "cleanup_of",
+    "waivers",
     "trimmed",
     "routing",
     "answers",
@@ -95,7 +97,9 @@ async def show(
         if agent or not client.needs_credentials:
             await _use_owner_token(client, address)
         status = await task.status()
-        repairs = repair_lines(status)  # They need the id as the user has written it.
+        tree = await tree_of(task)
+        # These lines need the id as the user has written it.
+        repairs = repair_lines(status) + remedy_lines(status, tree)
         reply = await task.reader.get(limit=0, details=True)
         is_named_by_msg_id = reply.get("task", "") not in status.id
         if is_named_by_msg_id:
@@ -104,7 +108,6 @@ async def show(
             )
         details = _details(reply, status)
         details["input"] = await task.input()
-        tree = await tree_of(task)
         events = [event async for event in task.events(follow=False)]
         step_reader = StepReader(client, task, reply)
         steps = await step_reader.read()
@@ -118,7 +121,7 @@ async def show(
         return
     questions = {f"question {each.id}": question_text(each) for each in questions_in(tree)}
     answers = {
-        f"answer {number}": _answer_text(each)
+        f"answer {number}": answer_text(each)
         for number, each in enumerate(details.get("answers", ()), 1)
     }
     shown_answers = answers if all_ else dict(list(answers.items())[-LAST_ANSWERS:])
@@ -211,7 +214,7 @@ def question_text(question: Question) -> str:
     return text
 
 
-def _answer_text(record: dict[str, Any]) -> str:
+def answer_text(record: dict[str, Any]) -> str:
     """Format an item of `answers` in the reply to TASK.GET."""
     text = f"{output.time_text(record['time_ms'] / 1000)} {_author_text(record)}"
     if "node" in record:
@@ -279,10 +282,17 @@ def _optional_lines(status: TaskStatus, details: dict[str, Any]) -> dict[str, ob
         "parent": f"{parent['mail_address']}/{parent['task']}" if parent else None,
         "models": usage_text(status.usage) if status.usage else None,
         "dead letter": details.get("dead_letter", {}).get("mail_address"),
+        "compensation": compensation_text(status.compensation).removeprefix("the compensation "),
+        "waived": "; ".join(map(_waiver_text, details.get("waivers", ()))),
         "clean-up": f"{address}/{details['cleanup']}" if "cleanup" in details else None,
         "clean-up of": f"{address}/{details['cleanup_of']}" if "cleanup_of" in details else None,
     }
     return {title: value for title, value in lines.items() if value}
+
+
+def _waiver_text(waiver: dict[str, Any]) -> str:
+    by = one_line(waiver["by"]) or "an anonymous client"
+    return f"{output.time_text(waiver['time_ms'] / 1000)} by {by}"
 
 
 def _print_attempts(attempts: Sequence[dict[str, Any]]) -> None:

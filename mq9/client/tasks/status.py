@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from mq9.client.data.times import Duration, Moment, moment_s
+from mq9.client.runtime.internal_names import internal
 from mq9.client.tasks.task_records import Answered
 from mq9.common.config.limits import DELAY_S_MAX
 from mq9.errors import Mq9Error, reduced
@@ -23,22 +24,43 @@ ASKING: Final = tuple(state.value for state in task_states.TaskState if state in
 ENDED: Final = tuple(state.value for state in task_states.OUTCOMES)
 
 
+@internal("is_deliberate")
 class TaskFailed(Mq9Error):
     """A task has ended without a result.
 
     `state` is `failed`, `rejected` or `canceled`, and `reason` says why.
 
     A function of a worker can raise it too: the task then ends at once, and is not tried again.
-    With the state `rejected`, another agent may get the task.
+    With the state `rejected`, another agent may get the task. Every caller gets a text that the
+    function passes. If it passes an exception, only readers of the mailbox get its text.
     """
+
+    # The reason has no text of an exception. An error in a journal of release 0.11 lacks the field.
+    is_deliberate: bool = False
 
     def __init__(self, reason: object = "", *, state: str = "failed") -> None:
         text = str(reason)  # The reason is often an exception.
         super().__init__("TASK_FAILED", text or f"the task is {state}", status=409)
         self.reason = text
         self.state = state
+        self.is_deliberate = _is_deliberate(reason)
 
 
+def task_failure(reason: str, *, is_deliberate: bool, state: str = "failed") -> TaskFailed:
+    """Return a failure that the client words. It is not deliberate if it quotes an exception."""
+    failure = TaskFailed(reason, state=state)
+    failure.is_deliberate = is_deliberate
+    return failure
+
+
+def _is_deliberate(reason: object) -> bool:
+    """Whether a reason is the program's own text, or that of an error of mq9."""
+    if isinstance(reason, TaskFailed | RetryLater):
+        return reason.is_deliberate
+    return isinstance(reason, Mq9Error) or not isinstance(reason, BaseException)
+
+
+@internal("is_deliberate", "has_exception_text")
 class RetryLater(Exception):
     """A function of a worker raises this if it cannot work now, for example because another service
     is not available.
@@ -46,6 +68,8 @@ class RetryLater(Exception):
     The group gets the message again after `delay_s` seconds, or `at` a time: a datetime with a time
     zone, or seconds since 1970. This does not count as an attempt, so it can last for days.
     """
+
+    is_deliberate: bool = False  # As in `TaskFailed`.
 
     def __init__(
         self, delay_s: Duration = RETRY_LATER_S, reason: object = "", *, at: Moment | None = None
@@ -65,9 +89,18 @@ class RetryLater(Exception):
                 "this range"
             )
         self.delay_s = delay_s
-        # With its class, the broker recognizes an exception, and hides its text from callers.
+        self.is_deliberate = _is_deliberate(reason)
         self.reason = describe(reason) if isinstance(reason, BaseException) else str(reason)
         super().__init__(self.reason or f"again in {delay_s:g} s")
+
+    @property
+    def has_exception_text(self) -> bool:
+        """Whether the reason is an exception, or quotes the one that has caused the deferral."""
+        cause = self.__cause__ or self.__context__
+        if cause is None or _is_deliberate(cause):
+            return not self.is_deliberate
+        text = describe(cause).partition(": ")[2]
+        return not self.is_deliberate or (bool(text) and text in self.reason)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return reduced(self)
@@ -123,6 +156,8 @@ class TaskStatus(msgspec.Struct, frozen=True):
     - `usage` counts the calls of language models, also those of its subtasks.
     - `routing` says why a task for a `Capability` has gone to its agent.
     - `answers` says who has answered its questions, the oldest first.
+    - `compensation` is `open`, `failed`, `canceled`, `lost`, `completed` or `waived`, if the task
+      has ended after an `on_abort`. Only the last two let it start over.
     """
 
     id: str
@@ -150,6 +185,7 @@ class TaskStatus(msgspec.Struct, frozen=True):
     pause: TaskPause | None = None
     warnings: int = 0  # The number of stored replay warnings; `Task.steps` has their texts.
     answers: list[Answered] = []
+    compensation: str = ""
 
     @property
     def has_ended(self) -> bool:

@@ -87,6 +87,7 @@ class TaskNode(msgspec.Struct, frozen=True):
     updated_ms: int = 0
     question: Question | None = None
     usage: Usage = Usage()  # The usage of its own steps.
+    compensation: str = ""  # As in `TaskStatus`, but only for a subtask.
 
 
 class Attempt(msgspec.Struct, frozen=True):

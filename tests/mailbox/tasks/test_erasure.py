@@ -113,6 +113,7 @@ def test_delete_reaches_an_expired_cleanup(desk):
     run = desk.start(SECRET.encode())
     good(desk.store(run, REFUND, state="failed"))
     good(desk.ack(cleanup := desk.take(), "dead"))
+    good(desk.call("DECIDE", run, "boss", decision="waive", if_generation=3))
     good(desk.call("RETRY", run, from_step=""))
     run = desk.take()
     desk.wait(200)

@@ -98,6 +98,8 @@ def test_task_does_not_start_over_after_a_failed_cleanup(desk: TaskMailboxes) ->
     good(desk.update(desk.take(), "completed"))
     good(desk.call("RETRY", run))
     cleanup = fail_with_its_cleanup(desk, desk.take())
+    generation = desk.status(run)["generation"]
+    good(desk.call("DECIDE", run, "boss", decision="waive", if_generation=generation))
     good(desk.call("RETRY", run, from_step=""))
     assert "has run again" in desk.call("RETRY", cleanup)["error"]
 
