@@ -3,7 +3,9 @@ import { answeredView } from "./answered.js";
 import { folded, mayStartForm, Scopes } from "./folding.js";
 import { jsonText } from "./json.js";
 import { client, unless } from "./session.js";
-import { button, count, elapsed, h, json, link, plural, section, set, usageText } from "./ui.js";
+import { clockText, timeText } from "./time.js";
+import { button, count, elapsed, h, json, keyed, link, onOpen, plural } from "./ui.js";
+import { section, set, usageText } from "./ui.js";
 import { isSealed } from "./values.js";
 
 const PAGE = 100; // steps that the page draws at first, and then in addition
@@ -39,6 +41,7 @@ const KINDS = {
 /** The rows of TASK.STEPS of one task, and its signals. */
 export class Steps {
   rows = [];
+  readMs; // the broker's time at the latest reading
   #signals = []; // in the form of rows
   #journal = []; // also the rows that only a replay needs
   #scopes = new Scopes();
@@ -47,7 +50,6 @@ export class Steps {
   #last; // the number of the last row that the page has read
   #shown = PAGE;
   #failures = new Map(); // by name: the failed attempts of a step that has no result yet
-  #opened = new Set(); // the kinds and numbers of the rows whose whole result is visible
 
   constructor(address, id) {
     this.#path = `${address}.${id}`;
@@ -55,6 +57,7 @@ export class Steps {
 
   /** Read the new rows. A broker of an earlier release has none, and neither has a trimmed task. */
   async read() {
+    this.readMs = undefined;
     await this.#readRows()
       .then(() => this.#readValues())
       .then(() => this.#readSignals())
@@ -66,6 +69,7 @@ export class Steps {
       const reply = await client.request(`TASK.STEPS.${this.#path}`, { after: this.#last });
       const isOutdated = this.#last > 0 && reply.round !== this.#round; // a retry has dropped rows
       this.#round = reply.round;
+      this.readMs = reply.now_ms;
       if (isOutdated) this.#forget();
       else for (const row of reply.steps ?? []) this.#add(row);
       hasMore = isOutdated || Boolean(reply.next);
@@ -141,10 +145,8 @@ export class Steps {
     const rowView = (row) => {
       const [word, kind] = KINDS[row.kind] ?? [row.kind, "works"];
       const bar = h(`span.${kind}`);
-      const [left, right] = [
-        beginOf(row),
-        kind === "waits" ? (row.due_ms ?? row.time_ms) : row.time_ms,
-      ].map(percent);
+      const endMs = kind === "waits" ? endOfWait(row, this.rows) : row.time_ms;
+      const [left, right] = [beginOf(row), endMs].map(percent);
       Object.assign(bar.style, { left: `${left}%`, width: `${Math.max(0, right - left)}%` });
       const badge = h(row.kind === "failure" ? "span.badge.failed" : "span.badge", word);
       const hasName = !isSealedTask || row.kind === "repair";
@@ -153,13 +155,14 @@ export class Steps {
       const cost = [timesOf(row), row.model, row.usage && usageText(row.usage, { isOfStep: true })]
         .filter(Boolean)
         .join(", ");
-      const times = set(h("span.hint", cost), { title: new Date(row.time_ms).toLocaleString() });
+      const times = set(h("span.hint", cost), { title: timeText(row.time_ms) });
       const outcome = !isSealedTask && [
         row.error && h("p.problem", row.error),
         row.items ? this.#itemsView(row, rowView, showMore) : this.#resultView(row),
       ];
       const answered = row.kind === "answer" && answeredView(row.value?.types);
-      return h("li", label, h("div.track", bar), times, outcome, answered);
+      const view = h("li", label, h("div.track", bar), times, outcome, answered);
+      return keyed(view, `${row.kind === "arrival" ? "signal" : "step"} ${row.number}`);
     };
     const total = h(
       "span",
@@ -186,7 +189,7 @@ export class Steps {
       h("ul.tree", rows.map(rowView)),
     ];
     const items = [...row.items].sort(([one], [other]) => one - other);
-    return this.#details(row, h("summary", summary), () =>
+    return onOpen(h("details", h("summary", summary)), () =>
       h(
         "div.items",
         row.isPartlyRead && button("Show earlier items", showMore),
@@ -203,19 +206,7 @@ export class Steps {
     const text = typeof result === "string" ? result : jsonText(result);
     if (text.length <= PREVIEW_CHARS && !text.includes("\n")) return h("p.result", text);
     const summary = h("summary.result", `${text.slice(0, PREVIEW_CHARS)}…`);
-    return this.#details(row, summary, () => json(result));
-  }
-
-  /** Details that stay open when the page is drawn again. */
-  #details(row, summary, content) {
-    const name = `${row.kind} ${row.number}`;
-    const isOpen = this.#opened.has(name);
-    const view = h("details", summary, isOpen && content());
-    const ontoggle = () => {
-      this.#opened[view.open ? "add" : "delete"](name);
-      if (view.open && view.children.length === 1) view.append(content());
-    };
-    return set(view, { open: isOpen, ontoggle });
+    return onOpen(h("details", summary), () => json(result));
   }
 }
 
@@ -229,6 +220,14 @@ function nameView({ kind, name, value }, tree) {
 
 const beginOf = (row) => row.time_ms - (row.duration_ms ?? 0);
 
+/** A wait for a signal ends with the row that takes it, which can be long before its deadline. */
+function endOfWait(row, rows) {
+  if (row.kind !== "wait") return row.due_ms ?? row.time_ms;
+  const isItsEnd = (each) =>
+    each.kind === "signal" && each.name === row.name && each.number > row.number;
+  return rows.find(isItsEnd)?.time_ms ?? row.due_ms ?? Infinity;
+}
+
 /** The clients store an object with `result`. Workers that use HTTP can store the result itself. */
 function resultOf({ kind, value }) {
   if (kind === "arrival") return value;
@@ -240,11 +239,11 @@ function resultOf({ kind, value }) {
 }
 
 function timesOf({ kind, tries, duration_ms: durationMs = 0, due_ms: dueMs, time_ms: timeMs }) {
-  const due = dueMs && new Date(dueMs).toLocaleString();
+  const due = dueMs && timeText(dueMs);
   if (kind === "step")
     return `took ${elapsed(durationMs)}${tries > 1 ? `, ${tries} attempts` : ""}`;
   if (["fan-out", "result"].includes(kind) && durationMs) return `took ${elapsed(durationMs)}`;
   if (kind === "failure")
     return `took ${elapsed(durationMs)}${due ? `, backoff ${elapsed(dueMs - timeMs)}` : ""}`;
-  return due ? `until ${due}` : new Date(timeMs).toLocaleTimeString();
+  return due ? `until ${due}` : clockText(timeMs);
 }
