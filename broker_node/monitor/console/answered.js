@@ -1,11 +1,12 @@
 // Who has answered a question: the records that the broker makes. See docs/design/approvals.md.
+import { timeText } from "./time.js";
 import { h, section, table } from "./ui.js";
 
-const timeOf = ({ time_ms: timeMs }) => new Date(timeMs).toLocaleString();
+const timeOf = ({ time_ms: timeMs }) => timeText(timeMs);
 const askerOf = ({ node, agent }) => (node ? `a subtask${agent ? ` in ${agent}` : ""}` : "this task");
 
 /** The broker has authenticated the user. It has not checked the person whom that user names. */
-function authorView({ user, token_of: issuer, on_behalf_of: person, default: isDefault }) {
+export function authorView({ user, token_of: issuer, on_behalf_of: person, default: isDefault }) {
   if (isDefault) return "the default, at the deadline";
   const unknown = issuer ? ["a task token of ", h("bdi", issuer)] : "an anonymous client";
   return [

@@ -2,11 +2,12 @@
 import { labelOf, plain } from "./form.js";
 import { parseJson } from "./json.js";
 import { read, sourceOf } from "./letters.js";
+import { fillOnOpen, keyed } from "./merge.js";
 import { isObject } from "./schema.js";
 import { client, nameOf } from "./session.js";
 import { ASKING, UNFINISHED } from "./states.js";
 import { toolUsesIn } from "./tools.js";
-import { ago, badge, bytesOf, h, json, link, set, size } from "./ui.js";
+import { ago, badge, bytesOf, h, json, link, size } from "./ui.js";
 import { isSealed, messageValueView, valueView } from "./values.js";
 
 const PAGE = 120; // messages; a turn has at least four
@@ -128,7 +129,7 @@ async function turnView(messages) {
     return bubble("note", "Note", messageValueView(message));
   });
   const verb = ASKING.includes(latest?.state) ? "Answer in its task" : "See its task";
-  return h(
+  const view = h(
     "li",
     h(
       "div.bar.hint",
@@ -139,6 +140,7 @@ async function turnView(messages) {
     ),
     parts.map((each) => (each instanceof Node ? each : toolView(each))),
   );
+  return keyed(view, turn ?? messages[0].msg_id);
 }
 
 function eventView({ state, event, reason, result, result_bytes: bytes }, agent) {
@@ -169,10 +171,8 @@ function newToolCalls(message, tools) {
 function toolView({ name = "result", input = "", output }) {
   const preview = plain(input).slice(0, PREVIEW_CHARS);
   const view = h("details.tool", h("summary", "Tool ", h("b", plain(name)), " ", preview));
-  const ontoggle = () => {
-    view.ontoggle = null;
+  return fillOnOpen(view, () => {
     const result = output === undefined ? h("p.hint", "No result is stored.") : json(output);
-    view.append(h("div", input !== "" && ["Input", json(input)], "Result", result));
-  };
-  return set(view, { ontoggle });
+    return h("div", input !== "" && ["Input", json(input)], "Result", result);
+  });
 }

@@ -1,143 +1,128 @@
 // The open questions that the user may answer: all of them, or those of the one task to which a link leads.
 import { answersView } from "./answered.js";
-import { notify } from "./dialog.js";
+import { Cards, itemOf } from "./cards.js";
 import { BrokerError } from "./nats.js";
-import { answerSubtask, hasDraft, questionView } from "./questions.js";
-import { client, collect, unless } from "./session.js";
+import { askedAt, identityOf, outcomeView, questionsIn, readHistory } from "./outcomes.js";
+import { readTree, unlessUnreadable } from "./outcomes.js";
+import { askerOf, isAsking } from "./questions.js";
+import { client, collect } from "./session.js";
 import { stateBadge } from "./tasks.js";
-import { count, h, link, Place, plural, set } from "./ui.js";
+import { button, h, link, Place, plural, set } from "./ui.js";
+import { wordingView } from "./wording.js";
 
-const POLL_MS = 3000;
 const TASKS_MAX = 200;
+const SUBTASKS_MAX = 20; // whose closed questions the page of a question shows
 
-const findAnswerable = (fields, limit) =>
-  collect("TASK.FIND", { ...fields, answerable: true }, "tasks", limit);
+const taskLink = (address, task, kind = "") => link("See the task", ["task", address, task], kind);
+const linkedItem = (address, question) =>
+  itemOf(address, question, h("p.hint", taskLink(address, question.task)));
 
-export function inbox(context) {
-  const read = async () => {
-    const tasks = await findAnswerable({}, TASKS_MAX + 1);
-    const shown = tasks.slice(0, TASKS_MAX).sort((one, other) => one.updated_ms - other.updated_ms);
-    const found = shown.flatMap((task) => task.questions.map((each) => itemOf(task, each)));
-    const items = [...byAsker(found).values()]; // each ancestor of a subtask can have its question
-    const isCut = tasks.length > TASKS_MAX || tasks.some((each) => each.more_questions);
-    const text = isCut
-      ? `These are ${count(items.length)} of your open questions. The others follow as you answer.`
-      : `${plural(items.length, "open question")} for you.`;
-    return { items, head: h("p.hint", text) };
+/** The user's open questions with the addresses of their tasks, the oldest first. */
+async function readAnswerable() {
+  const tasks = await collect("TASK.FIND", { answerable: true }, "tasks", TASKS_MAX + 1);
+  const shown = tasks.slice(0, TASKS_MAX).sort((one, other) => one.updated_ms - other.updated_ms);
+  const found = shown.flatMap(({ mail_address: address, task, reason, questions }) =>
+    questions.map((each) => [address, { ...each, task, reason: each.node ? "" : reason }]),
+  );
+  // Each ancestor of a subtask can have its question.
+  const distinct = new Map(found.map((each) => [identityOf(each[1]), each]));
+  const isCut = tasks.length > TASKS_MAX || tasks.some((each) => each.more_questions);
+  return { open: [...distinct.values()], tasks: shown.length, isCut };
+}
+
+/** How many questions wait for the user, and in how many tasks. */
+export async function countAnswerable() {
+  const { open, tasks, isCut } = await readAnswerable();
+  return { number: open.length, tasks, isCut };
+}
+
+/** For `catch`: without a user, a refusal means that the person has to log in. */
+function askForLogin(failure) {
+  const needsUser = !client.user && ["FORBIDDEN", "MAILBOX_NOT_FOUND"].includes(failure.code);
+  throw needsUser ? new BrokerError("Log in first.", "LOGIN") : failure;
+}
+
+// Everything that can change its height is below the cards.
+export async function inbox({ follow }) {
+  const [head, cards, foot] = [new Place(null), new Cards(), new Place(null)];
+  const hide = button("Hide the closed questions", () => cards.removeClosed());
+  set(hide, { hidden: true });
+  const update = async () => {
+    const { open, isCut } = await readAnswerable();
+    await cards.update(open.map((each) => linkedItem(...each)));
+    const number = plural(open.length, "open question");
+    head.update(h("p.hint", isCut && "At least ", number, " for you."));
+    foot.update(isCut && h("p.hint", "More questions follow as you answer these."));
+    hide.hidden &&= !cards.hasClosed; // once it is there, it may have the focus
   };
-  return follow("Inbox", read, context);
+  await update().catch(askForLogin);
+  follow(update);
+  return [h("h1", "Inbox"), head.element, cards.element, foot.element, hide];
 }
 
 /** It needs no grant but `send` for the mailbox, as an answer does. */
-export function question({ parts: [name, id, tenant], ...context }) {
+export async function question({ parts: [name, id, tenant], follow }) {
   const address = tenant && !client.tenant ? `${tenant}.${name}` : name;
-  const read = async () => {
-    const found = await client.request(`TASK.GET.${address}.${id}`, { why: true, limit: 1 });
-    const task = { ...found, mail_address: address, task: id };
-    const questions = await questionsOf(task);
-    const items = questions.map((each) => itemOf(task, each));
-    const foot = items.length === 0 && [
-      h("p", "This task has no open question. ", stateBadge(found)),
-      answersView(found.answers),
-      h("div.bar", link("Inbox", ["inbox"], "button"), taskLink(task, "button")),
-    ];
-    return { items, foot };
+  const [cards, foot] = [new Cards(), new Place(null)];
+  const show = async (tree) => {
+    const open = questionsIn(id, tree);
+    const [{ state, waiting }] = tree;
+    await cards.update(open.map((each) => linkedItem(address, each)));
+    foot.update(
+      open.length === 0 && [
+        h("p", "This task has no open question. ", stateBadge({ state, waiting: { code: waiting } })),
+        h("div.bar", link("Inbox", ["inbox"], "button"), taskLink(address, id, "button")),
+      ],
+    );
   };
-  return follow("Question", read, context);
-}
-
-/** The open questions of a task and its subtasks. Those for other approvers have `isForOthers`. */
-async function questionsOf({ mail_address: address, task }) {
-  const questions = [];
-  let reply;
-  do {
-    reply = await client.request(`TASK.TREE.${address}.${task}`, { after: reply?.next });
-    for (const { question: each, node, agent, mail_address, reason } of reply.tasks)
-      if (each) questions.push({ ...each, node, agent, mail_address, reason });
-  } while (reply.next);
-  if (!questions.some((each) => each.approvers)) return questions;
-  const found = await findAnswerable({ id: task }, 1).catch(unless("FORBIDDEN"));
-  const ids = found?.[0]?.questions.map((each) => each.id) ?? [];
-  const isForOthers = (each) => Boolean(each.approvers) && !ids.includes(each.id);
-  if (found?.[0]?.more_questions) return questions; // the broker still refuses the others
-  return questions.map((each) => ({ ...each, isForOthers: isForOthers(each) }));
-}
-
-function itemOf(task, question) {
-  const reason = question.node ? question.reason : task.reason;
-  return { task, question: { ...question, task: task.task, reason } };
-}
-
-/** A task or subtask has one open question at a time. */
-const byAsker = (items) =>
-  new Map(items.map((each) => [each.question.node || each.task.task, each]));
-
-const taskLink = ({ mail_address: address, task }, kind = "") =>
-  link("See the task", ["task", address, task], kind);
-
-/** A page that calls `read` again and again. An open dialog is not part of it, so it stays as it is. */
-async function follow(title, read, { refresh, isShown }) {
-  const first = await read().catch((failure) => {
-    const needsUser = !client.user && ["FORBIDDEN", "MAILBOX_NOT_FOUND"].includes(failure.code);
-    throw needsUser ? new BrokerError("Log in first.", "LOGIN") : failure;
+  const tree = await readTree(address, id).catch(askForLogin);
+  const closed = await closedView(address, id, tree);
+  await show(tree);
+  follow(async () => {
+    const next = await readTree(address, id).catch(async (failure) => {
+      await cards.update([]); // the task may have been removed
+      throw failure;
+    });
+    await show(next);
   });
-  const [head, cards, foot] = [new Place(first.head), new Cards(), new Place(first.foot)];
-  const problem = set(h("p.problem"), { role: "status" });
-  cards.update(first.items);
-  const poll = async () => {
-    if (!isShown()) return;
-    try {
-      const next = document.hidden ? null : await read();
-      if (next && isShown()) {
-        problem.replaceChildren();
-        head.update(next.head);
-        cards.update(next.items);
-        foot.update(next.foot);
-      }
-    } catch (failure) {
-      if (failure.code === "LOGIN") return isShown() && refresh();
-      problem.replaceChildren(h("span", `This page is not up to date: ${failure.message}`));
-    }
-    setTimeout(poll, POLL_MS);
-  };
-  setTimeout(poll, POLL_MS);
-  return [h("h1", title), problem, head.element, cards.element, foot.element];
+  return [h("h1", "Question"), cards.element, foot.element, closed];
 }
 
-/** A list in which a question keeps its place. New ones are added at the end. */
-class Cards {
-  element = h("div.cards");
-  #places = new Map(); // by the keys of `byAsker`
-
-  update(items) {
-    const open = byAsker(items);
-    for (const [key, place] of this.#places) if (!open.has(key)) this.#close(key, place);
-    for (const [key, item] of open) {
-      if (!this.#places.has(key)) {
-        this.#places.set(key, new Place(null));
-        this.element.append(this.#places.get(key).element);
-      }
-      this.#show(this.#places.get(key), item);
-    }
-  }
-
-  #show(place, { task, question }) {
-    const { dataset, classList } = place.element;
-    if (dataset.question !== question.id && hasDraft(question))
-      notify(`The agent has refused the answer: ${question.refusal}`);
-    dataset.question = question.id;
-    classList.remove("closed");
-    const send = (answer) => answerSubtask(task.mail_address, task, question, answer);
-    const more = h("p.hint", taskLink(task));
-    // After a failure, the next poll shows what has changed.
-    place.update(questionView(question, send, () => {}, more));
-  }
-
-  /** While the pointer is over the list, a closed question leaves a gap, so that no other moves there. */
-  #close(key, { element }) {
-    const hasGap = this.element.matches(":hover") && element.nextSibling;
-    if (hasGap) return element.classList.add("closed");
-    element.remove();
-    this.#places.delete(key);
-  }
+/** The questions that were closed when `tree` was read, with their answers; the latest first. */
+async function closedView(address, id, [root, ...descendants]) {
+  const own = await readHistory(address, id);
+  const records = own.answers ?? [];
+  const hasAsked = ({ node, times }) =>
+    records.some((each) => each.node === node) || times.some(isAsking);
+  const subtasks = descendants.filter((each) => each.task && hasAsked(each)).slice(-SUBTASKS_MAX);
+  const histories = await Promise.all(
+    subtasks.map((each) => readHistory(each.mail_address, each.task).catch(unlessUnreadable)),
+  );
+  const closed = [closedAt(root, own), ...subtasks.map((each, at) => closedAt(each, histories[at]))]
+    .flat()
+    .sort((one, other) => other.time_ms - one.time_ms);
+  const isShown = ({ node = "", generation }) =>
+    closed.some((each) => each.node === node && each.outcome.record?.generation === generation);
+  const others = records.filter((each) => !isShown(each));
+  const hint = "The question and the answer of a subtask need “receive” for its mailbox.";
+  return [
+    closed.map(closedCard),
+    answersView(others),
+    others.some((each) => each.node) && h("p.hint", hint),
+  ];
 }
+
+/** The questions in the history of a node that precede its open one. */
+function closedAt({ node, agent, mail_address, question: open }, history) {
+  return (history?.questions ?? [])
+    .filter((each) => !open || each.generation < askedAt(open))
+    .map((each) => ({ ...each, node, agent, mail_address }));
+}
+
+const closedCard = (question) =>
+  h(
+    "section.verdict.closed",
+    h("h2", askerOf(question), " has asked"),
+    h("div.past-question", wordingView(question)),
+    h("p", outcomeView(question.outcome, Infinity)),
+  );

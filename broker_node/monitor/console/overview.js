@@ -1,6 +1,7 @@
 // The first page: is anything wrong, and what do I do?
 import { chart } from "./chart.js";
-import { mailboxLink, namesHint, page } from "./session.js";
+import { countAnswerable } from "./inbox.js";
+import { client, findMailboxes, mailboxLink, namesHint, page } from "./session.js";
 import { button, choice, count, duration, h, lagCount, link, plural, section, table } from "./ui.js";
 
 const OLD_S = 3600; // the same as in deploy/alerts.yml
@@ -110,6 +111,31 @@ function almostFullItems({ mailboxes, quotas }) {
   ];
 }
 
+/** The user's own questions, and whether the inbox is her only way to them. Null without a user. */
+async function readInbox({ total }) {
+  if (!client.user) return null;
+  const own = await countAnswerable().catch(() => null); // the other problems still matter
+  if (!own) return null;
+  const hasListed = total > 0 && (await findMailboxes({}, 1).catch(() => null)) !== null;
+  return { ...own, isOnlyWay: !hasListed };
+}
+
+const inboxLink = () => link("Open the inbox", ["inbox"], "button");
+
+function inboxItem({ number, isCut }) {
+  const text = h("span", isCut && "At least ", waiting(number, "question"), " for your answer");
+  return [text, inboxLink()];
+}
+
+/** The mailboxes with questions. A tenant's overview lacks those that its user may not list. */
+function questionItems({ mailboxes }, inbox) {
+  if (!mailboxes.length) return inbox?.number ? [inboxItem(inbox)] : [];
+  return mailboxes.map((each) => [
+    [waiting(each.count, "task"), " for an answer in ", mailboxLink(each)],
+    inbox?.isOnlyWay ? inboxLink() : mailboxLink(each, "asking", "Answer"),
+  ]);
+}
+
 export async function overview({ state: newest, parts: [span], refresh }) {
   // The first reply can be missing, if the broker does not answer.
   const {
@@ -129,6 +155,8 @@ export async function overview({ state: newest, parts: [span], refresh }) {
   );
   const otherLetters = letters.mailboxes.filter((each) => each.count > (each.tasks ?? 0)); // failed tasks have their own rows
   const problems = [...brokerProblems(state), ...peerProblems(state)];
+  const inbox = state.isSilent ? null : await readInbox(questions);
+  const asking = Math.max(questions.total, inbox?.tasks ?? 0);
   const kinds = [
     state.isCut ? [[CUT, link("Search the tasks", ["tasks"], "button")]] : [],
     stops(state),
@@ -150,12 +178,7 @@ export async function overview({ state: newest, parts: [span], refresh }) {
         mailboxLink(each, "mailbox", "Review"),
       ];
     }),
-    questions.mailboxes.map((each) => {
-      return [
-        [waiting(each.count, "task"), " for an answer in ", mailboxLink(each)],
-        mailboxLink(each, "asking", "Answer"),
-      ];
-    }),
+    questionItems(questions, inbox),
     otherLetters.map((each) => {
       const text = [
         plural(each.count, "dead letter"),
@@ -224,6 +247,7 @@ export async function overview({ state: newest, parts: [span], refresh }) {
       !items.length && h("p", "No messages are overdue or failed, and no tasks need human input."),
       h("ul.todo", todo),
       more,
+      questions.total > 0 && inbox?.number > 0 && h("p.bar", inboxItem(inbox)),
       namesHint([
         ...groups,
         ...[review, questions, letters, unread, failed, stuck, full, ...deadlocks].flatMap(
@@ -244,7 +268,7 @@ export async function overview({ state: newest, parts: [span], refresh }) {
         ),
       tile("Dead letters", count(letters.total), "mailboxes", letters.total > 0),
       tile("Open tasks", count(state.tasks ?? 0), "tasks//open"),
-      tile("Input required", count(questions.total), "tasks", questions.total > 0),
+      tile("Input required", count(asking), inbox?.isOnlyWay ? "inbox" : "tasks", asking > 0),
     ),
     !state.isSilent && !state.tenant && (await history(Object.hasOwn(SPANS, span) ? span : "3600")),
     backlog(groups),

@@ -1,11 +1,13 @@
 // The questions of agents, and answers that keep their type. Within this file, an answer is JSON text.
 import { ask, notify } from "./dialog.js";
 import { labelOf, plain, schemaField } from "./form.js";
-import { jsonText, parseJson } from "./json.js";
+import { jsonText, parseTyped } from "./json.js";
+import { keyed, whole } from "./merge.js";
+import { withoutPatterns } from "./patterns.js";
 import { listIn } from "./schema.js";
 import { client, drafts } from "./session.js";
 import { ASKING, ENDED } from "./states.js";
-import { isAimed } from "./steady.js";
+import { timeText } from "./time.js";
 import { button, h, set } from "./ui.js";
 import { isSealed } from "./values.js";
 import { isCutByAgent, wordingView } from "./wording.js";
@@ -14,6 +16,9 @@ export const isAsking = ({ state }) => ASKING.includes(state);
 const IS_VALUE = /^\s*(true\s*$|false\s*$|[[{])/;
 const AUTOMATIC = "text; but true, false, {…} and […] as JSON";
 const SENT = "The question comes back if the agent cannot use the answer.";
+const FOR_OTHERS = "You are not among those who may answer. They need “send” for this mailbox.";
+const ONLY_CALLER = "Only the caller can answer.";
+export const LATE_CODES = ["TASK_CHANGED", "TASK_ENDED"]; // the question is closed
 const VERDICT_WAIT_MS = 20_000; // for each event of a task that has got an answer
 const VERDICT_EVENTS_MAX = 5; // until a worker has taken the answer, and has asked again
 const DRAFTS_MAX = 1000;
@@ -22,13 +27,15 @@ const DRAFTS_MAX = 1000;
 const draftKey = ({ task, question }) => jsonText([task, question]);
 const draftFor = (question) => (question.refusal ? drafts.get(draftKey(question)) : undefined);
 
+const placeOf = ({ task, id, generation, question }) => [task, id ?? generation, question];
 const choicesOf = ({ choices, type, schema }) =>
   choices ?? ((type ?? schema?.type) === "boolean" ? [true, false] : null);
 
-/** The question in the latest event of a task, in the form that TASK.TREE has. */
-export const questionIn = ({ task, generation, events, reason }) => ({
+/** The question in the latest event of a task, which was read with `why`. */
+export const questionIn = ({ task, generation, events, reason, may_answer: mayAnswer }) => ({
   task,
   generation,
+  isForOthers: mayAnswer === false,
   question: events.at(-1)?.event ?? reason,
   ...events.at(-1)?.ask,
 });
@@ -54,7 +61,10 @@ export const answerSubtask = (address, { task }, question, answer) =>
     `{"id":${jsonText(question.id)},"answer":${answer}}`,
   );
 
+const refusalText = ({ refusal, schema }) => withoutPatterns(refusal, schema);
 export const hasDraft = (question) => draftFor(question) !== undefined;
+export const reportRefusal = (question) =>
+  notify(`The agent has refused the answer: ${refusalText(question)}`);
 
 export function keepDraft(question, answer) {
   if (drafts.size >= DRAFTS_MAX) drafts.clear();
@@ -69,9 +79,9 @@ export async function watchForRefusal(address, { task, generation }, onRefused) 
     const found = await client.request(`TASK.GET.${address}.${task}`, request).catch(() => null);
     if (!found || ENDED.includes(found.state)) return;
     if (isAsking(found)) {
-      const { refusal } = questionIn(found);
-      if (!refusal) return;
-      notify(`The agent has refused the answer: ${refusal}`);
+      const question = questionIn(found);
+      if (!question.refusal) return;
+      reportRefusal(question);
       return onRefused();
     }
     ({ generation } = found);
@@ -84,7 +94,11 @@ export function answerFields(questions, label = "Answer") {
     new Set(questions.map((each) => jsonText([each.choices, each.type, each.schema]))).size === 1;
   const question = isAlike ? questions[0] : {};
   const draft = questions.length === 1 ? draftFor(question) : undefined;
+  // What the person has typed for these questions must not appear in the dialog of others.
+  const asked = questions.filter((each) => each.task);
+  const target = asked.length ? asked.map(placeOf) : undefined;
   const field = {
+    target,
     label: question.type ? `${label} (${question.type})` : label,
     name: "answer",
     required: true,
@@ -94,12 +108,13 @@ export function answerFields(questions, label = "Answer") {
   if (options) return [{ ...field, kind: "select", options: ["", ...options] }, format("JSON")];
   if (question.schema) {
     const preset = questions.length === 1 ? question.default : undefined;
-    return [schemaField(question.schema, label, draft ? parseJson(draft) : preset), format("JSON")];
+    const fields = schemaField(question.schema, label, draft ? parseTyped(draft) : preset);
+    return [{ ...fields, target }, format("JSON")];
   }
   const text = {
     ...field,
     kind: "textarea",
-    value: draft ? plain(parseJson(draft)) : "",
+    value: draft ? plain(parseTyped(draft)) : "",
     rows: ["integer", "number"].includes(question.type) ? 1 : 6,
   };
   if (question.type) return [text, format(question.type === "string" ? "text" : "JSON")];
@@ -123,34 +138,31 @@ export function answerIn({ answer, format }) {
 }
 
 /**
- * A button for each choice. An agent that names neither choices nor a type gets Yes, No, or any other answer.
- * After an answer, a text takes the place of the buttons, so that nothing else moves there. `refresh` is called
- * if the broker does not take the answer.
+ * A button for each choice. An agent that names neither choices nor a type gets Yes, No, or any
+ * other answer. `refresh` is called if the broker refuses an answer that is not just late.
  */
 export function answerButtons(question, send, refresh) {
-  if (isSealed(question.question)) return null;
-  if (question.isForOthers) return h("p.problem", "You are not among those who may answer.");
+  if (question.isForOthers) return h("div.bar.answers", h("span.problem", FOR_OTHERS));
+  if (isSealed(question.question)) return h("div.bar.answers", h("span.hint", ONLY_CALLER));
   const bar = h("div.bar.answers");
   const run = async (answer) => {
-    bar.inert = true;
+    bar.ariaBusy = "true"; // `inert` would take the focus away, and Tab would skip the buttons
     try {
       await send(answer);
     } catch (failure) {
-      refresh();
+      if (!LATE_CODES.includes(failure.code)) refresh();
+      else closeAnswers(bar, failure.message.replace(/^./, (first) => first.toUpperCase()));
       throw failure;
     } finally {
-      bar.inert = false;
+      bar.ariaBusy = null;
     }
     keepDraft(question, answer);
-    bar.style.minHeight = `${bar.getBoundingClientRect().height}px`;
-    bar.replaceChildren(set(h("span.sent", "Answer sent."), { tabIndex: -1 }));
-    bar.firstChild.focus({ preventScroll: true });
+    closeAnswers(bar, "Answer sent.");
     notify(`Answer sent. ${SENT}`);
   };
   const choose = (value) =>
-    button(labelOf(value), (event) => {
-      if (bar.inert || !isAimed(event)) return;
-      run(jsonText(value)).catch((failure) => notify(failure.message));
+    button(labelOf(value), () => {
+      if (!bar.ariaBusy) run(jsonText(value)).catch((failure) => notify(failure.message));
     });
   const openDialog = () =>
     ask(
@@ -165,10 +177,39 @@ export function answerButtons(question, send, refresh) {
   const atOnce = isCutByAgent(question) ? [] : (choices ?? (isUntyped ? [true, false] : []));
   bar.append(...atOnce.map(choose));
   if (!choices || isCutByAgent(question)) bar.append(button("Answer", openDialog));
-  // No two questions have equal buttons, so a redraw never moves the focus to those of another one.
-  const name = `${question.task} ${question.id ?? question.generation}`;
-  for (const each of bar.children) each.dataset.question = name;
-  return bar;
+  // Safari gives no focus to a clicked button, and a dialog returns it only to one that had it.
+  const focus = ({ target }) => target.closest("button")?.focus({ preventScroll: true });
+  bar.addEventListener("click", focus, true);
+  // A key that is still held down was pressed for something else.
+  bar.onkeydown = (event) => {
+    if (event.repeat && ["Enter", " "].includes(event.key)) event.preventDefault();
+  };
+  return whole(keyed(bar, `${question.task} ${question.id ?? question.generation}`));
+}
+
+/**
+ * Show `view` in place of the buttons of a closed question. The bar keeps its size, and each button
+ * stays as an invisible stop for the Tab key. So neither a tap nor a key reaches another question.
+ */
+export function closeAnswers(bar, view) {
+  if (!bar.matches(".sent")) {
+    const height = `${bar.getBoundingClientRect().height}px`;
+    Object.assign(bar.style, { height, contain: "inline-size" });
+    set(bar, { className: "sent", tabIndex: -1 }); // a bar that scrolls would be one more stop
+    bar.querySelector("span:not(button *)")?.remove();
+    bar.prepend(set(h("span"), { tabIndex: -1 }));
+  }
+  const [text, ...stops] = bar.children;
+  text.replaceChildren(h("span", view));
+  const onclick = () => {
+    notify(`Nothing was sent, because the question is closed. ${text.textContent}`);
+    text.focus({ preventScroll: true }); // so Tab and Enter, again and again, stay in this bar
+  };
+  for (const each of stops) {
+    each.ariaLabel ??= each.textContent;
+    each.ariaDescription = text.textContent;
+    set(each, { textContent: "", ariaDisabled: "true", onclick });
+  }
 }
 
 /** The console cannot show what an agent has left out. So the person must confirm that she knows this. */
@@ -184,8 +225,8 @@ export function refusalView(question) {
   const draft = draftFor(question);
   return h(
     "div.refusal",
-    h("p.problem", "The agent has refused the last answer: ", question.refusal),
-    draft && h("p.hint", "You had sent: ", plain(parseJson(draft))),
+    h("p.problem", "The agent has refused the last answer: ", refusalText(question)),
+    draft && h("p.hint", "You had sent: ", plain(parseTyped(draft))),
   );
 }
 
@@ -193,6 +234,8 @@ export function approversView({ approvers }) {
   const names = listIn(approvers).map((each, at) => [at > 0 && ", ", h("bdi.user", each)]);
   return names.length > 0 && h("p.hint", "Only these may answer: ", names);
 }
+
+export const askerOf = ({ agent, mail_address: address }) => agent || address || "The agent";
 
 /** `more`: further lines at its end. */
 export function questionView(question, send, refresh, more) {
@@ -202,13 +245,13 @@ export function questionView(question, send, refresh, more) {
       : "the question expires";
   return h(
     "section.verdict.warn",
-    h("h2", question.agent || question.mail_address || "The agent", " asks"),
+    h("h2", askerOf(question), " asks"),
     h("div.question", wordingView(question)),
     refusalView(question),
     answerButtons(question, send, refresh),
     approversView(question),
     question.deadline_ms > 0 &&
-      h("p.hint", `At ${new Date(question.deadline_ms).toLocaleString()}, ${end}.`),
+      h("p.hint", `At ${timeText(question.deadline_ms)}, ${end}.`),
     more,
   );
 }
