@@ -21,7 +21,7 @@ from tests.support.process import Process
 
 REALM: Final = Path(__file__).parents[2] / "docs/examples/keycloak/company-realm.json"
 START_TIMEOUT_S: Final = 300.0
-_KEYCLOAK_VERSION: Final = "26.4.7"
+_KEYCLOAK_VERSION: Final = "26.7.3"
 _LIBRARY: Final = Program(
     "oidc-provider",
     "oidc",
@@ -94,7 +94,7 @@ class Provider:
 
 
 class Keycloak(Provider):
-    """As docs/reference/console.md sets it up. It is a download of 150 MB, and starts in half a minute."""
+    """As docs/reference/console.md sets it up. It is a download of 180 MB, and starts in half a minute."""
 
     def _settings(self, url: str) -> dict[str, str]:
         return {
@@ -109,7 +109,7 @@ class Keycloak(Provider):
     def _command(self, console_url: str) -> list[str]:  # the realm reads its variable
         home = Path(shutil.copytree(prepare(_KEYCLOAK)[0], self._directory / "keycloak"))
         (home / "data/import").mkdir(parents=True)
-        shutil.copy(self._realm, home / "data/import")
+        shutil.copy(self._realm, home / "data/import" / REALM.name)
         address = ["--http-host=127.0.0.1", f"--http-port={self._port}"]
         return [str(home / "bin/kc.sh"), "start-dev", "--import-realm", *address]
 

@@ -22,7 +22,7 @@ export class BrokerError extends Error {
 /** A browser does not tell a page why its WebSocket has failed, so the page asks the broker. */
 async function reasonOfClose() {
   try {
-    const options = { cache: "no-store", signal: AbortSignal.timeout(REASON_TIMEOUT_MS) };
+    const options = { signal: AbortSignal.timeout(REASON_TIMEOUT_MS) };
     const { error } = await (await fetch("connect", options)).json();
     return error || "The connection has closed.";
   } catch {

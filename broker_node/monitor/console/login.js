@@ -1,7 +1,7 @@
 // The ways to log in and out. All tabs of a browser share a login, so that a link works in a new tab,
 // and a logout ends it in all of them: see stored.js.
 import { ask, notify } from "./dialog.js";
-import { dropDrafts, useDraftsOf } from "./drafts.js";
+import { dropDrafts, putDraftsAside, useDraftsOf } from "./drafts.js";
 import { client, forgetUser, hasProvider } from "./session.js";
 import { endSession, finishLogin, revoke, startLogin } from "./sso.js";
 import {
@@ -165,6 +165,13 @@ function logout() {
   );
 }
 
+/** This is no logout: the same user gets the drafts back. */
+function onSessionEnd() {
+  forgetUser();
+  putDraftsAside();
+  onChange();
+}
+
 function onPageRuns() {
   if (!isPageOutdated()) client.resume();
   followBrowser();
@@ -173,6 +180,7 @@ function onPageRuns() {
 /** Browsers differ in which of these events they send, and in their order. */
 function watchBrowser() {
   client.followBrowser = followBrowser;
+  client.onSessionEnd = onSessionEnd;
   addEventListener("storage", followBrowser);
   addEventListener("visibilitychange", () => document.hidden || followBrowser(), { capture: true });
   for (const name of ["pagehide", "freeze"])
@@ -196,7 +204,7 @@ export async function loginAtStart(redraw) {
     await loginByLink(key).catch((failure) => notify(failure.message));
   }
   const isFromProvider = await loginByProvider();
-  onChange = client.onSessionEnd = redraw;
+  onChange = redraw;
   userButton.onclick = () => (client.user ? logout() : askLogin());
   const needsLogin = !client.user && !isByHistory();
   if (!isFromProvider && (needsLogin || client.session?.refreshToken)) askOtherTabs();

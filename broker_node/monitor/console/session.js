@@ -25,9 +25,8 @@ function authorization() {
   return { Authorization: `Basic ${btoa(String.fromCharCode(...bytes))}` };
 }
 
-// After Back, a browser would take a page from its cache, whoever is logged in.
 const get = (path, headers = {}) =>
-  fetch(path, { headers, cache: "no-store", signal: AbortSignal.timeout(PAGE_TIMEOUT_MS) });
+  fetch(path, { headers, signal: AbortSignal.timeout(PAGE_TIMEOUT_MS) });
 
 /** What the broker says about itself before a login. */
 export async function greeting() {

@@ -7,7 +7,8 @@ import { text } from "node:stream/consumers";
 import Provider from "oidc-provider";
 
 const [port, consoleUrl, realmFile] = process.argv.slice(2);
-const { users } = JSON.parse(readFileSync(realmFile, "utf8"));
+const realm = JSON.parse(readFileSync(realmFile, "utf8"));
+const { users, accessTokenLifespan = 3600, ssoSessionIdleTimeout = 86400 } = realm;
 const userNamed = (name) => users.find((each) => each.username === name);
 const { privateKey } = generateKeyPairSync("rsa", { modulusLength: 2048 });
 const LOGIN_FORM =
@@ -51,6 +52,7 @@ const provider = new Provider(`http://localhost:${port}`, {
   issueRefreshToken: () => true,
   expiresWithSession: () => false,
   rotateRefreshToken: true,
+  ttl: { IdToken: accessTokenLifespan, RefreshToken: ssoSessionIdleTimeout },
   findAccount,
   loadExistingGrant,
   renderError: (context, problem) => (context.body = problem),
