@@ -11,6 +11,8 @@ from typing import Any, Final, NamedTuple
 INPUT_SCHEMA: Final = "mq9_input_schema"
 # This field marks a report that the program has not asked for, and so must replace no other one.
 SCHEMA_ONLY: Final = "mq9_schema_only"
+# This keyword marks a field whose default the schema does not show, so a form asks for a value.
+HIDDEN_DEFAULT: Final = "x-mq9-hidden-default"
 
 
 class SchemaField(NamedTuple):

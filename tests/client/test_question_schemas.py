@@ -8,6 +8,7 @@ from dataclasses import dataclass, make_dataclass
 from pathlib import Path
 from typing import Any, Literal, cast
 
+import msgspec
 import pydantic
 import pytest
 
@@ -16,7 +17,7 @@ from mq9.cli.tasks.task_show import question_text
 from mq9.client.tasks.json_schemas import schema_of
 from mq9.integrations.a2a.records import read_events, read_task
 from mq9.integrations.mcp_tasks import _elicitation
-from mq9.protocol.schema_fields import INPUT_SCHEMA, fields_in
+from mq9.protocol.schema_fields import HIDDEN_DEFAULT, INPUT_SCHEMA, fields_in
 from tests.cluster.console_office import Contact, asked
 from tests.support.keys import make_keys
 from tests.support.server import ServerProcess
@@ -174,3 +175,19 @@ async def test_typed_input_publishes_no_free_text_and_no_report(server: ServerPr
 
 def test_question_hides_the_default_of_a_password() -> None:
     assert "secret password" not in json.dumps(schema_of(Order))
+
+
+def test_schema_marks_the_defaults_that_it_does_not_show() -> None:
+    class Inner(msgspec.Struct):
+        number: int = msgspec.field(default_factory=lambda: 4)
+
+    class Model(pydantic.BaseModel):
+        number: int = pydantic.Field(default_factory=lambda: 4)
+        tags: list[str] = pydantic.Field(default_factory=list)
+        shown: int = 3
+
+    def marked(schema: Any) -> list[str]:
+        return [name for name, each in schema["properties"].items() if HIDDEN_DEFAULT in each]
+
+    nested: Any = schema_of(list[Inner | None])
+    assert marked(nested["$defs"]["Inner"]) == marked(schema_of(Model)) == ["number"]

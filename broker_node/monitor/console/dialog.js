@@ -1,4 +1,6 @@
 // The dialog that asks before an action, the fields of its forms, and the notice that reports an outcome.
+import { draftIn, keepTyped, saveDrafts } from "./drafts.js";
+import { withoutPatterns } from "./patterns.js";
 import { button, focusPage, h, set } from "./ui.js";
 
 const dialog = document.getElementById("dialog");
@@ -6,6 +8,7 @@ const notice = document.getElementById("notice");
 
 // The button that has opened the dialog can be gone, as after an answer.
 dialog.addEventListener("close", () => {
+  saveDrafts();
   if (!dialog.open && !document.activeElement.closest("main, header")) focusPage();
 });
 
@@ -20,7 +23,7 @@ export function notify(text) {
 }
 
 /** A field of a form with its label. An option is a text, or [text, value]. A field can bring its own `view`. */
-export function fieldView({ view, label, kind = "input", options = [], ...properties }) {
+export function fieldView({ view, label, kind = "input", options = [], target: _, ...properties }) {
   if (view) return view;
   if (properties.type === "hidden") return set(h(kind), properties);
   const choices = options.map((option) =>
@@ -37,13 +40,16 @@ export function formValues(form, fields) {
 
 /** Run the action of a form. If it fails, say why in `problem`, and move the focus to the cause. */
 export async function submitForm(submit, problem, action) {
+  const draft = draftIn(submit.form);
+  draft?.save();
   submit.disabled = true;
   problem.replaceChildren();
   try {
     await action().finally(() => (submit.disabled = false));
+    draft?.drop();
   } catch (failure) {
-    problem.replaceChildren(h("span", failure.message));
-    const { input } = failure;
+    const { input, message } = failure;
+    problem.replaceChildren(h("span", withoutPatterns(message)));
     (input ?? submit).focus();
     if (!input) return;
     const oninput = () => {
@@ -54,7 +60,11 @@ export async function submitForm(submit, problem, action) {
   }
 }
 
-/** Ask for the values of `fields`, and run `action` with them. The dialog stays open if it fails. */
+/**
+ * Ask for the values of `fields`, and run `action` with them. The dialog stays open if it fails.
+ * What is typed and not sent comes back with the next dialog about the same thing. A field can name
+ * that as its `target`; otherwise the page and the title do.
+ */
 export function ask(title, text, fields, verb, action) {
   const problem = set(h("p.problem"), { role: "alert" });
   const inputs = fields.map(fieldView);
@@ -72,9 +82,12 @@ export function ask(title, text, fields, verb, action) {
     event.preventDefault();
     submitForm(submit, problem, async () => {
       await action(formValues(form, fields));
-      dialog.close();
+      if (form.isConnected) dialog.close(); // otherwise it shows another form
     });
   };
+  saveDrafts();
+  const targets = fields.flatMap((each) => each.target ?? []);
+  keepTyped(form, fields, targets.length ? [verb, targets] : [location.hash, title]);
   dialog.replaceChildren(form);
   if (!dialog.open) dialog.showModal();
 }

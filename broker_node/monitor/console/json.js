@@ -19,15 +19,27 @@ class ExactNumber extends Number {
   }
 }
 
-const changesAsFloat = (token) =>
-  !token.startsWith('"') && MAY_CHANGE.test(token) && String(Number(token)) !== token;
+export const isExactNumber = (value) => value instanceof ExactNumber;
+
+const printsDifferently = (token) => !token.startsWith('"') && String(Number(token)) !== token;
+const changesAsFloat = (token) => MAY_CHANGE.test(token) && printsDifferently(token);
 
 /** Like JSON.parse. Only `jsonText` writes the result with all digits. */
 export function parseJson(text, revive) {
   const rounded = JSON.parse(text); // throws for an invalid number, which its mark would hide
   if (!revive && !MAY_CHANGE.test(text)) return rounded;
+  return parseMarked(text, changesAsFloat, revive);
+}
+
+/** Like `parseJson`, for what a person has typed: 5.10 keeps its zero too. */
+export function parseTyped(text) {
+  JSON.parse(text);
+  return parseMarked(text, printsDifferently);
+}
+
+function parseMarked(text, isExact, revive) {
   const marked = text.replace(STRING_OR_NUMBER, (token) =>
-    changesAsFloat(token) ? `"${MARK}${token}"` : token,
+    isExact(token) ? `"${MARK}${token}"` : token,
   );
   return JSON.parse(marked, (key, value) => {
     const isMarked = typeof value === "string" && value.startsWith(MARK);
@@ -36,7 +48,19 @@ export function parseJson(text, revive) {
   });
 }
 
-export function jsonText(value) {
+export function jsonText(value, indent) {
   const mark = (_key, item) => (item instanceof ExactNumber ? `${MARK}${item}` : item);
-  return JSON.stringify(value, mark)?.replace(MARKED_NUMBER, "$1");
+  return JSON.stringify(value, mark, indent)?.replace(MARKED_NUMBER, "$1");
+}
+
+export const plain = (value) => (typeof value === "string" ? value : jsonText(value));
+export const labelOf = (value) => (value === true ? "Yes" : value === false ? "No" : plain(value));
+
+/** A text has quotes only if it could be taken for another value, such as "25", "null" or an empty one. */
+export function valueText(value) {
+  const isPlainText =
+    typeof value === "string" &&
+    value === value.trim() &&
+    !/^($|["[{]|(-?\d[\d.eE+-]*|true|false|null)$)/.test(value);
+  return isPlainText ? value : jsonText(value);
 }

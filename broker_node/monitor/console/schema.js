@@ -1,5 +1,5 @@
 // Reads a JSON Schema, and says why a value does not fit it. Unknown keywords accept everything: the agent has the last word.
-import { jsonText } from "./json.js";
+import { isExactNumber, jsonText, parseJson } from "./json.js";
 import { plural } from "./ui.js";
 
 const REFERENCES_MAX = 16; // in a row; more are a cycle
@@ -10,7 +10,9 @@ export const isNumber = (value) => typeof value === "number" || value instanceof
 export const isObject = (value) =>
   typeof value === "object" && value !== null && !Array.isArray(value) && !isNumber(value);
 export const listIn = (value) => (Array.isArray(value) ? value : []);
-export const isSame = (one, other) => jsonText(one) === jsonText(other);
+/** Without the zeros that only spell a number: 5.10 is 5.1. */
+const normalized = (value) => (value === undefined ? value : parseJson(jsonText(value)));
+export const isSame = (one, other) => jsonText(normalized(one)) === jsonText(normalized(other));
 export const ownValue = (object, name) =>
   isObject(object) && Object.hasOwn(object, name) ? object[name] : undefined;
 export const membersOf = (schema) => listIn(schema.anyOf ?? schema.oneOf);
@@ -33,13 +35,15 @@ const BOUNDS = {
   exclusiveMaximum: ["less than", (value, bound) => value < bound],
 };
 
+const isLocalReference = (reference) => typeof reference === "string" && /^#(\/|$)/.test(reference);
+const targetOf = (reference, root) => reference.split("/").slice(1).reduce(ownValue, root);
+
 /** A part of `root`, with the keywords to which its `$ref` points. */
 export function resolved(part, root) {
   let schema = isObject(part) ? part : {};
   for (let step = 0; step < REFERENCES_MAX; step++) {
     const { $ref: reference, allOf, ...own } = schema;
-    if (typeof reference === "string" && /^#(\/|$)/.test(reference))
-      schema = { ...reference.split("/").slice(1).reduce(ownValue, root), ...own };
+    if (isLocalReference(reference)) schema = { ...targetOf(reference, root), ...own };
     else if (listIn(allOf).length === 1) schema = { ...allOf[0], ...own };
     else break;
   }
@@ -61,8 +65,79 @@ export function problemOf(wholeValue, wholeSchema, root, wholeName) {
       .map(([name, child, itsSchema]) => check(child, itsSchema, [...path, name]))
       .find(Boolean);
   };
-  return check(wholeValue, wholeSchema, [wholeName]);
+  return check(normalized(wholeValue), wholeSchema, [wholeName]);
 }
+
+/** The schemas of which a value must fit one. */
+function alternativesOf(part, root) {
+  const schema = resolved(part, root);
+  const members = membersOf(schema).map((each) => resolved(each, root));
+  return members.length ? members : [schema];
+}
+
+const typesOf = (schema) => [schema.type].flat();
+
+/** The schema of a list or an object. In a union, it is the first member that the value fits. */
+function schemaFor(value, part, root) {
+  const alternatives = alternativesOf(part, root);
+  if (alternatives.length === 1) return alternatives[0];
+  return alternatives.find((each) => !problemOf(value, each, root, "")) ?? {};
+}
+
+/**
+ * The value in the form in which its numbers arrive as they were typed. Most readers of JSON make
+ * 5.1 of 5.10, so such a number becomes a text where the schema takes both, as that of a decimal does.
+ */
+export function withDigitsKept(value, part, root, depth = 0) {
+  if (isExactNumber(value)) return numberAsSent(value, alternativesOf(part, root), root);
+  if (depth > DEPTH_MAX || !(Array.isArray(value) || isObject(value))) return value;
+  const entries = childrenOf(value, schemaFor(value, part, root)).map(([name, child, schema]) => [
+    name,
+    withDigitsKept(child, schema, root, depth + 1),
+  ]);
+  return Array.isArray(value) ? entries.map(([, child]) => child) : Object.fromEntries(entries);
+}
+
+function numberAsSent(number, alternatives, root) {
+  const takes = (type, value) =>
+    alternatives.some((each) => typesOf(each).includes(type) && !problemOf(value, each, root, ""));
+  if (/^-?\d+$/.test(number)) return number; // the clients read all digits of a whole number
+  if (takes("number", number)) return takes("string", String(number)) ? String(number) : number;
+  return takes("integer", number) ? normalized(number) : number;
+}
+
+/** The schema has a default that it does not show: one that the agent computes, or keeps to itself. */
+export const hasHiddenDefault = (schema) => schema["x-mq9-hidden-default"] === true;
+
+/** [[name, schema], ...] for the fields that a value lacks, and for which the agent has a default. */
+export function defaultedIn(value, part, root, path = []) {
+  if (path.length > DEPTH_MAX || !(Array.isArray(value) || isObject(value))) return [];
+  const schema = schemaFor(value, part, root);
+  const fields = isObject(value) && isObject(schema.properties) ? schema.properties : {};
+  const own = Object.entries(fields)
+    .filter(([name]) => !Object.hasOwn(value, name))
+    .map(([name, field]) => [[...path, name].join(" › "), resolved(field, root)])
+    .filter(([, field]) => "default" in field || hasHiddenDefault(field));
+  const nested = childrenOf(value, schema).flatMap(([name, child, itsSchema]) =>
+    defaultedIn(child, itsSchema, root, [...path, name]),
+  );
+  return [...own, ...nested];
+}
+
+/** All objects in a part of `root`, and in those to which it refers. */
+export function partsOf(part, root) {
+  const found = new Set([part]); // the loop also visits what it adds, each once
+  for (const each of found) {
+    if (typeof each !== "object" || each === null) continue;
+    if (isLocalReference(each.$ref)) found.add(targetOf(each.$ref, root));
+    for (const child of Object.values(each)) found.add(child);
+  }
+  return [...found].filter(isObject);
+}
+
+export const isSecret = (schema) => schema.writeOnly === true || schema.format === "password";
+/** Whether a value of this part can contain a password. */
+export const hasSecret = (part, root) => partsOf(part, root).some(isSecret);
 
 /** [[name, value, schema], ...] */
 function childrenOf(value, schema) {

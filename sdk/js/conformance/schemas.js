@@ -97,6 +97,7 @@ await agent.report();
 const { agents } = await client.command("AGENT.DISCOVER", [], { name: agent.name });
 assert.deepEqual(agents[0].mq9_input_schema.required, ["verdict"]);
 assert.doesNotMatch(JSON.stringify(agents), /secret/);
+assert.equal(agents[0].mq9_input_schema.properties.key["x-mq9-hidden-default"], true);
 const review = await client.submit(agent.address, { verdict: "ok" });
 for await (const { state } of review.events()) if (state === "input-required") break;
 const [{ question }] = await review.tree();

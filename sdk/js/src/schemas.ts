@@ -8,6 +8,7 @@ import type { WorkFunction } from "./workers.js";
 
 const SCHEMA_CHARS_MAX = 16 * 1024; // the broker drops a larger one
 const TARGET = "draft-2020-12";
+const HIDDEN_DEFAULT = "x-mq9-hidden-default"; // a form then asks for a value
 const WARNINGS_MAX = 1000; // senders choose the keys
 const ISSUES_SHOWN = 5; // the reason of a task is short
 
@@ -83,7 +84,8 @@ export function typed<Input = Untyped, Result = unknown, const Returned extends 
 function withoutPrivateText(key: string, part: Untyped): unknown {
   const preset = key === "properties" ? undefined : part?.default;
   const canHaveText = preset && ["string", "object"].includes(typeof preset);
-  return canHaveText && !part.enum ? { ...part, default: undefined } : part;
+  if (!canHaveText || part.enum) return part;
+  return { ...part, default: undefined, [HIDDEN_DEFAULT]: true };
 }
 
 /** What Standard JSON Schema adds to a Standard Schema. */
