@@ -9,6 +9,7 @@ from mq9.client.data.missing_keys import is_missing_key
 from mq9.client.data.sealing import header
 from mq9.client.data.values import encode_json
 from mq9.client.data.wire import CONTEXT
+from mq9.client.durable.asking import DetailedQuestion
 from mq9.client.durable.keyed_steps import (
     FAILED_NODE,
     GRAPH,
@@ -52,6 +53,7 @@ __all__ = [
     "AnswerUse",
     "AskOptions",
     "CallSite",
+    "DetailedQuestion",
     "Hold",
     "KeyedSteps",
     "ObservedCall",

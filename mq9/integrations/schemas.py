@@ -5,6 +5,7 @@ These are no validators: they find only what is certainly wrong.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, Final
 
 from mq9.client.tasks.unread_keys import check_spelling
@@ -29,6 +30,52 @@ def takes_arguments(schema: Schema, arguments: Any) -> bool:
         if name not in arguments and name in list_at(schema, "required") and not has_default:
             return False
     return True
+
+
+def with_defaults(arguments: Any, schemas: Iterable[Schema]) -> Any:
+    """Return the arguments of a call together with the defaults that the tool would add.
+
+    `schemas` are those of all tools with the call's name. If they disagree, no default is known.
+    """
+    first, *others = [_completed(arguments, each, each) for each in schemas] or [arguments]
+    return first if all(each == first for each in others) else arguments
+
+
+def _completed(value: Any, schema: object, root: Schema) -> Any:
+    members = [each for each in _members_of(schema, root) if _can_describe(each, value)]
+    if len(members) != 1:
+        return value
+    if isinstance(value, list):
+        by_position, others = list_at(members[0], "prefixItems"), members[0].get("items")
+        return [
+            _completed(item, by_position[at] if at < len(by_position) else others, root)
+            for at, item in enumerate(value)
+        ]
+    fields = {name: resolved(each, root) for name, each in members[0].get("properties", {}).items()}
+    others = members[0].get("additionalProperties")
+    given = {name: _completed(item, fields.get(name, others), root) for name, item in value.items()}
+    return given | {
+        name: field["default"]
+        for name, field in fields.items()
+        if name not in value and "default" in field and not _is_secret(field, root)
+    }
+
+
+def _can_describe(member: Schema, value: Any) -> bool:
+    """Whether a list or an object can be of this member of a union. A tag tells classes apart."""
+    types = list_at(member, "type") or [member.get("type")]
+    if not isinstance(value, dict):
+        return isinstance(value, list) and "array" in types
+    fields = member.get("properties", {})
+    has_other_tag = any(
+        isinstance(fields.get(name), dict) and fields[name].get("const", item) != item
+        for name, item in value.items()
+    )
+    return ("object" in types or bool(fields)) and not has_other_tag
+
+
+def _is_secret(field: Schema, root: Schema) -> bool:
+    return any(each.get("writeOnly") for each in (field, *_members_of(field, root)))
 
 
 def takes_text(schema: Schema) -> bool:

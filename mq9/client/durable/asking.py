@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import logging
 import secrets
+from collections.abc import Callable
 from copy import deepcopy
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -47,6 +48,17 @@ _AS_TEXT: Final = "as_text"
 _REMEDY: Final = "pass `type=str` for a text, or use `task.approve` for an approval"
 
 
+class DetailedQuestion(NamedTuple):
+    """A question with a name, whose words for the person say more than what identifies it.
+
+    A replay compares only `identity`, so the details can differ between releases. `words` is called
+    only if the person is asked.
+    """
+
+    identity: Any
+    words: Callable[[], Any]
+
+
 def with_inferred_type(options: AskOptions, use: AnswerUse) -> AskOptions:
     """Without a type, the use of the answer in the asking function takes its place."""
     return options if options.get("type") is not None else {**options, "type": use}
@@ -65,11 +77,15 @@ async def ask(
 
     With `is_exact`, a name gets no answer that was given to other words.
     """
+    words = None
+    if isinstance(question, DetailedQuestion):
+        question, words = question
     if not run.link.current.task:
         raise TaskFailed(
             f"nobody can answer {question!r}, because the message was not sent with `submit`"
         )
     question, unsorted = _forms_of(question, snapshot)
+    words = words or (lambda: question)
     rules = AnswerRules(options, is_sealed=run.link.is_sealed)
     run.begin_wait("ask")
     if name is not None:
@@ -84,7 +100,7 @@ async def ask(
         call.unseen = (object(),)  # Equal words can concern different things.
         value = _saved_answer(run, snapshot, call, rules)
         if value is None:
-            value = await _answer(run, snapshot, call, question=question, rules=rules)
+            value = await _answer(run, snapshot, call, words=words, rules=rules)
         if value.get("default"):
             answer = rules.use.false_if_no(options.get("default", deepcopy(value["result"])))
         elif _is_accepted(value, rules):
@@ -142,7 +158,7 @@ def notify_of_refusal(run: Run, name: str, answer: Any, use: AnswerUse, remedy: 
 
 
 async def _answer(
-    run: Run, snapshot: Snapshot, call: Call, *, question: Any, rules: AnswerRules
+    run: Run, snapshot: Snapshot, call: Call, *, words: Callable[[], Any], rules: AnswerRules
 ) -> dict[str, Any]:
     async with run.begin(call) as opened:
         if not opened.is_new:
@@ -151,7 +167,7 @@ async def _answer(
                 await opened.pause_for_type(problem)
             return value
         while (asked := _find_answer(snapshot, call)) is None:
-            await _wait_for_answer(run, snapshot, opened, question=question, rules=rules)
+            await _wait_for_answer(run, snapshot, opened, question=words(), rules=rules)
         await run.begin_new_work()
         asked.is_used = True
         await run.dispatcher.in_order_of_time(asked.time_ms or snapshot.answered.index(asked))

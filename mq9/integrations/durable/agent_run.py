@@ -13,7 +13,7 @@ import hashlib
 import json
 import secrets
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial
@@ -35,6 +35,7 @@ from mq9 import (
     current_task,
 )
 from mq9.adapters import (
+    DetailedQuestion,
     KeyedSteps,
     StepKey,
     WaitInsideStep,
@@ -61,6 +62,7 @@ from mq9.integrations.durable.inner_calls import DISCARDED, RENEWED, OuterStep, 
 from mq9.integrations.durable.meter import Meter
 from mq9.integrations.durable.recorded_error import RecordedError
 from mq9.integrations.durable.spans import gen_ai_span
+from mq9.integrations.schemas import Schema, with_defaults
 from mq9.integrations.tools import shown
 
 REFUSAL: Final = "The user has refused this call."  # for the model
@@ -185,10 +187,26 @@ class ToolCall(NamedTuple):
 
     def question(self, verb: str) -> dict[str, Any]:
         """Build the question for a person who decides about the call. Raises TaskFailed."""
+        return self._question_with(verb, self._decoded_arguments())
+
+    def approval(self, complete: Callable[[Any], Any]) -> DetailedQuestion:
+        """Build the question whether the call may run. `complete` adds the tool's defaults."""
+
+        def words() -> dict[str, Any]:
+            given = self._decoded_arguments() if self.arguments else {}
+            arguments = complete(given)
+            return identity if arguments == given else self._question_with("approve", arguments)
+
+        identity = self.question("approve")
+        return DetailedQuestion(identity, words)
+
+    def _decoded_arguments(self) -> Any:
         try:
-            arguments = msgspec.json.decode(self.arguments)
+            return msgspec.json.decode(self.arguments)
         except ValueError, RecursionError:
-            arguments = self.arguments
+            return self.arguments
+
+    def _question_with(self, verb: str, arguments: Any) -> dict[str, Any]:
         return {verb: self.name, **fitted({"arguments": arguments}, self.name)}
 
 
@@ -914,10 +932,13 @@ class AgentRun:
 
     # --- Questions and subtasks -------------------------------------------------------------------
 
-    async def approve(self, call: ToolCall, details: str = "", *, scope: str = "") -> bool:
+    async def approve(
+        self, call: ToolCall, details: str = "", *, scope: str = "", schemas: Sequence[Schema] = ()
+    ) -> bool:
         """Ask the caller whether the tool may run.
 
-        `details` is JSON that describes a call without arguments.
+        `details` is JSON that describes a call without arguments. `schemas` are those of the
+        parameters of the tools with this name. The question shows their defaults.
         """
         name = self._question_name("approve", call, scope)
         if name not in self._decisions:
@@ -926,7 +947,7 @@ class AgentRun:
             described = call._replace(arguments=call.arguments or details)
             with self._watched():
                 self._decisions[name] = await self.task.ask(
-                    described.question("approve"),
+                    described.approval(partial(with_defaults, schemas=schemas)),
                     name=name,
                     type=bool,
                     approvers=self.approvers.of([call.name]),

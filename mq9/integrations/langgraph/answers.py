@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any, Final, cast
 
 from langgraph.types import Interrupt
@@ -10,7 +10,7 @@ from pydantic_core import to_jsonable_python
 
 from mq9.adapters import AnswerRules, AnswerUse, AskOptions, parsed, required_consent
 from mq9.integrations.durable.agent_run import fits, fitted, is_no
-from mq9.integrations.schemas import check_keys, takes_text
+from mq9.integrations.schemas import Schema, check_keys, takes_text, with_defaults
 from mq9.integrations.tools import shown
 
 _DESCRIPTION_CHARS_MAX: Final = 1000
@@ -60,7 +60,30 @@ def question_of(interrupt: Interrupt) -> Any:
     Raises TaskFailed. A standard approval is shortened to fit into an event, as in the other
     adapters.
     """
+    return _fitted(to_jsonable_python(interrupt.value))
+
+
+def words_of(interrupt: Interrupt, schemas_of: Callable[[str], list[Schema]]) -> Any:
+    """Return the question for the person: a review of tool calls also shows their defaults.
+
+    A program that builds a question itself may have left out an argument that is no default.
+    """
     question = to_jsonable_python(interrupt.value)
+    match question:
+        case {"action_requests": list(calls), "review_configs": _}:
+            pass
+        case {"type": "tool_approval", "tool_call_id": _}:
+            calls = [question]
+        case _:
+            calls = []
+    for call in calls:
+        match call:
+            case {"name": str(name), "args": arguments}:
+                call["args"] = with_defaults(arguments, schemas_of(name))
+    return _fitted(question)
+
+
+def _fitted(question: Any) -> Any:
     match question:
         case {"action_requests": list(calls)}:
             pass

@@ -22,6 +22,7 @@ from uuid import UUID
 
 import msgspec
 from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.utils.function_calling import convert_to_openai_tool
 from langgraph import types
 from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple
 from langgraph.checkpoint.serde.types import ERROR, INTERRUPT, RESUME
@@ -34,6 +35,7 @@ from mq9.adapters import (
     AnswerUse,
     AskOptions,
     CallSite,
+    DetailedQuestion,
     consent_in,
     is_refusal,
     parsed,
@@ -49,6 +51,7 @@ from mq9.integrations.langgraph.answers import (
     resume_value,
     schema_of,
     tools_in,
+    words_of,
 )
 from mq9.integrations.langgraph.breakpoints import AnyGraph, Breakpoint, Level
 from mq9.integrations.langgraph.changes import (
@@ -191,8 +194,9 @@ class Questions(BaseCallbackHandler):
             "schema": schema_of(interrupt),
             "approvers": self._run.approvers.of({*nodes, *note.tools, *tools_in(question)}),
         }
+        detailed = DetailedQuestion(question, lambda: words_of(interrupt, self._schemas_of))
         while True:
-            answer = await self._answer(note, question, options)
+            answer = await self._answer(note, detailed, options)
             try:
                 value = resume_value(interrupt, answer, note.use, tools)
             except ValueError as failure:
@@ -203,6 +207,15 @@ class Questions(BaseCallbackHandler):
                     self._run.steps.on_answer("interrupt", value, note.use, _REMEDY)
                 await self._remember_refusal(note, value)
                 return Command(resume={interrupt.id: exact_json.with_plain_floats(value)})
+
+    def _schemas_of(self, name: str) -> list[dict[str, Any]]:
+        """Return the parameters that the model knows, for each tool with this name."""
+        tools = (node.tools_by_name.get(name) for node in tool_nodes(self._graph))
+        return [
+            convert_to_openai_tool(each)["function"].get("parameters", {})
+            for each in tools
+            if each is not None
+        ]
 
     async def _remember_refusal(self, note: _Note, value: Any) -> None:
         """Store a refusal in the note before any checkpoint has the value; see refusals.py."""

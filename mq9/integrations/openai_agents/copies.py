@@ -59,6 +59,7 @@ class Copies:
         self.asking: dict[str, list[ToolCall]] = {}
         self.subagents: dict[str, Progress] = {}  # by scope; each continues after its approvals
         self._start = start
+        self._offered: dict[str, list[Tool]] = {}  # by the name of an agent: its latest tools
         # by id: the original, which keeps this id, and its copy
         self._agents: dict[int, tuple[Agent[Any], Agent[Any]]] = {}
         self._tools: dict[int, tuple[Tool, Tool]] = {}  # the same
@@ -67,6 +68,14 @@ class Copies:
 
     def original(self, agent: Agent[Any]) -> Agent[Any]:
         return self._agents.get(id(agent), (agent,))[0]
+
+    def schemas_of(self, agent: Agent[Any], tool: str) -> list[dict[str, Any]]:
+        """Return the parameters of the agent's tools with this name: one in each namespace."""
+        return [
+            each.params_json_schema
+            for each in self._offered.get(agent.name, agent.tools)
+            if isinstance(each, FunctionTool) and each.name == tool
+        ]
 
     def has_config(self, config: Any) -> bool:
         """Return whether a configuration comes from `of_config`. `as_tool` passes such a one on."""
@@ -146,6 +155,7 @@ class Copies:
             await self.run.conversation.set_state(state_of(self._start, self.original(agent)))
         progress.agent = agent
         tools = await type(agent).get_all_tools(agent, run_context)
+        self._offered[agent.name] = tools
         replace_script_tool(agent, self._of_tool)
         reader = reader_of(agent)
         return [

@@ -238,7 +238,8 @@ async def _run_with_approvals(copies: Copies, start: _Start, prompt: Any) -> Run
             )
             if scope:
                 copies.asking[scope].remove(call)
-            if await copies.run.approve(call, _details_of(item), scope=scope):
+            schemas = copies.schemas_of(item.agent, call.name)
+            if await copies.run.approve(call, _details_of(item), scope=scope, schemas=schemas):
                 prompt.approve(item)
             else:
                 prompt.reject(item, rejection_message=REFUSAL)

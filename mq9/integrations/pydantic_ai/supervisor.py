@@ -375,9 +375,10 @@ class Supervisor(AbstractCapability[Any]):
         results = await self._decisions_of_program(ctx, requests)
         rest = requests.remaining(results) or DeferredToolRequests()
         for part in rest.approvals:
-            results.approvals[part.tool_call_id] = await self.run.approve(
-                tool_call(part)
-            ) or ToolDenied(REFUSAL)
+            tool = ctx.tools.get(part.tool_name)
+            schemas = [tool.parameters_json_schema] if tool else []
+            is_approved = await self.run.approve(tool_call(part), schemas=schemas)
+            results.approvals[part.tool_call_id] = is_approved or ToolDenied(REFUSAL)
         for part in rest.calls:
             metadata = requests.metadata.get(part.tool_call_id)
             more = {"metadata": metadata} if metadata else {}

@@ -73,6 +73,7 @@ class ToolOptions(NamedTuple):
 
     needs_approval: bool
     approvers: Sequence[str] | None
+    with_defaults: Callable[[dict[str, Any]], dict[str, Any]]  # completes the arguments of a call
 
 
 @dataclass(slots=True)
@@ -395,7 +396,7 @@ class Recorder:
                 tool = tool.outer
             if is_new and interrupted and _blocks_loop.get():
                 self.notify(f"tool {call.name}", "interrupts", _INTERRUPTS.format(name=call.name))
-            question = call.question("approve")
+            question = call.approval(options.with_defaults)
             return bool(
                 await self.task.ask(question, name=name, type=bool, approvers=options.approvers)
             )

@@ -89,7 +89,7 @@ class _Tool:
             reason = f"`ignore` names `{min(unknown)}`, which is no parameter of {self._name}"
             raise error("INVALID_REQUEST", reason=reason)
         self._ignored |= _OWNERS
-        self._options = _tool_options(options)
+        self._options = _tool_options(options, self._with_defaults)
         self._title = f"the tool {self._name}"
         self.origin = Origin(self._title)
 
@@ -137,11 +137,7 @@ class _Tool:
             if name not in self._ignored:
                 arguments |= value if is_rest else {name: value}
         encoded = {name: _json_of(value) for name, value in arguments.items()}
-        # An object without JSON, such as a context, is known by its class.
-        plain = {
-            name: msgspec.json.decode(json) if json else f"<{type(arguments[name]).__name__}>"
-            for name, json in encoded.items()
-        }
+        plain = {name: _plain(arguments[name], json) for name, json in encoded.items()}
         call = ToolCall(self._name, "", msgspec.json.encode(plain, order="sorted").decode())
 
         async def record(recorder: Recorder, work: Work) -> Any:
@@ -153,6 +149,16 @@ class _Tool:
             return await recorder.call_tool(call, self._options, checked_work)
 
         return record
+
+    def _with_defaults(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Add the defaults that the function uses. They are shown, and do not identify the call."""
+        return arguments | {
+            name: _plain(parameter.default, _json_of(parameter.default))
+            for name, parameter in self._signature.parameters.items()
+            if parameter.default is not parameter.empty
+            and name not in arguments
+            and name not in self._ignored
+        }
 
     def _notify_of_lost_changes(
         self, recorder: Recorder, arguments: dict[str, Any], encoded: dict[str, bytes]
@@ -182,13 +188,19 @@ def _check_function(function: Any) -> None:
         raise error("INVALID_REQUEST", reason=reason)
 
 
-def _tool_options(options: Options) -> ToolOptions:
+def _tool_options(
+    options: Options, with_defaults: Callable[[dict[str, Any]], dict[str, Any]]
+) -> ToolOptions:
     approve, approvers = options.get("approve", False), options.get("approvers")
     if not isinstance(approve, bool):
         raise error("INVALID_REQUEST", reason="`approve` must be True or False")
-    if approvers is None:
-        return ToolOptions(needs_approval=approve, approvers=None)
-    return ToolOptions(needs_approval=True, approvers=checked_approvers(approvers))
+    names = None if approvers is None else checked_approvers(approvers)
+    return ToolOptions(approve or names is not None, names, with_defaults)
+
+
+def _plain(value: Any, json: bytes) -> Any:
+    """Return an argument as JSON. One without any, such as a context, is known by its class."""
+    return msgspec.json.decode(json) if json else f"<{type(value).__name__}>"
 
 
 def _json_of(value: Any) -> bytes:

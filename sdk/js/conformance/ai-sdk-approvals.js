@@ -69,6 +69,17 @@ const { questions } = await simulate(agentWorker(mailer, { toolsWithSteps: "mail
 });
 assert.deepEqual([sent, writer.calls.length], [[questions[0], questions[0]], 1]);
 
+// The question shows the defaults with which the tool runs.
+const used = [];
+const withDefault = tool({
+  inputSchema: inputSchema.extend({ amount: z.number().default(250) }),
+  needsApproval: true,
+  execute: (input) => used.push(input),
+});
+const cashier = agentWorker(new ToolLoopAgent({ model, tools: { refund: withDefault } }));
+const [approval] = (await simulate(cashier, "go", answering(true))).questions;
+assert.deepEqual([approval.arguments, ...used], Array(2).fill({ order: 7, amount: 250 }));
+
 // Approvers, for all tools or by name.
 const support = new ToolLoopAgent({ model, ...old });
 for (const approvers of [["ana"], { refund: ["ana"] }]) {
