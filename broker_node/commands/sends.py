@@ -1,13 +1,14 @@
 """The field `sends` of MSG.ACK and TASK.UPDATE: messages that commit together with the request.
 
 Either the change of the request and all its messages are stored, or none of them. So everything
-that can reject a message happens first. Stages 1, 3 and 4 can wait for another broker, so the
-stages are a chain of callbacks:
+that can reject a message happens first. All stages but the second can wait for another broker, so
+they are a chain of callbacks:
 
 1. An item for a capability gets its address (routing/items.py).
 2. Each item becomes an `Offer` (`offer_of`).
 3. The offers get their objects and files, and pass `admit` (`admit_with_objects`).
-4. The admitted messages become transfers, which mailbox/operations/sends.py stages with the change.
+4. A dead letter that returns gets its audience (returned_letters.py).
+5. The admitted messages become transfers, which mailbox/operations/sends.py stages with the change.
 """
 
 from __future__ import annotations
@@ -17,17 +18,17 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-import msgspec
-
 from broker_node.base.callbacks import Done
 from broker_node.commands.quarantine import admit_then
 from broker_node.commands.references import find_input_files, find_object
 from broker_node.commands.request import Request
+from broker_node.commands.returned_letters import ReturnedLetters, redrive_fields
 from broker_node.commands.routing.items import ItemRouter, RoutedItem
 from broker_node.commands.routing.need import is_for_capability
 from broker_node.commands.send_items import has_line_end, headers_block, item_payload
 from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
 from broker_node.mailbox.operations.sends import without_delay
+from broker_node.mailbox.reading.ack_processor import Ack
 from broker_node.mailbox.tasks.copies import OF_TASK_LINE
 from broker_node.mailbox.writing.admission import (
     SENDS,
@@ -43,7 +44,7 @@ from mq9.common.config.limits import SENDS_MAX, TASK_FILES_MAX
 from mq9.errors import Mq9Error, error
 from mq9.protocol.address import new_secret, split_token
 from mq9.protocol.headers import with_task
-from mq9.protocol.requests import SendItem, decode
+from mq9.protocol.requests import SendItem
 from mq9.protocol.unknown_headers import find_unknown
 
 # A dead letter that returns to its origin keeps these headers. If the JSON of a request contains
@@ -51,13 +52,6 @@ from mq9.protocol.unknown_headers import find_unknown
 _KEPT_HEADERS: Final = (b"mq9-context", b"mq9-schedule", b"mq9-cleanup")
 
 
-class RedriveRequest(msgspec.Struct):
-    """The field of a request that returns a dead letter in `sends`."""
-
-    allow_new: bool | None = None
-
-
-_redrive_decoder: Final = msgspec.json.Decoder(RedriveRequest)
 _PASSED_ON: Final = dataclasses.replace(SENDS, is_request=False)
 
 
@@ -68,13 +62,12 @@ def commit_with_sends(
     change: Callable[[Done], None],
     done: Callable[[list[str], Mq9Error | None], None],
     *,
-    acknowledged: int = 0,
+    ack: Ack | None = None,
 ) -> None:
     """Commit a change together with the messages that its request sends.
 
-    `done` also gets the ids of the tasks that the messages open. `acknowledged` is the id of the
-    last message that an ACK names, and 0 for an update of a task. If the acknowledged message is a
-    dead letter, one of the items can return it to its origin.
+    `done` also gets the ids of the tasks that the messages open. `ack` is None for an update of a
+    task. If it acknowledges dead letters, the items can return them: see returned_letters.py.
 
     Raises INVALID_REQUEST, INVALID_HEADER or POLICY_VIOLATION.
     """
@@ -89,6 +82,8 @@ def commit_with_sends(
     if len(items) > SENDS_MAX:
         raise error("INVALID_REQUEST", reason=f"more than {SENDS_MAX} sends")
     router = ItemRouter(request)
+    acknowledged = ack.msg_ids[-1] if ack else 0
+    letters = ReturnedLetters(request, mailbox, ack)
 
     def on_committed(tasks: list[str], failure: Mq9Error | None) -> None:
         router.close()
@@ -99,20 +94,17 @@ def commit_with_sends(
             [transfer for message in messages for transfer in with_copy(request, mailbox, message)]
         )
         if acknowledged and _may_return_dead_letter(request, mailbox, transfers):
+            allows_new = bool(redrive_fields(request).allow_new)
             transfers = request.partition.sends.keep_headers(
-                mailbox, acknowledged, transfers, allows_new=_allows_new(request)
+                mailbox, acknowledged, transfers, allows_new=allows_new
             )
         opened_tasks: list[str] = []
 
         def stage(staged: Done) -> None:
             # This does not run if another attempt of the request was faster. The tasks of this
             # attempt then never exist, so the reply must not name them.
-            opened_tasks.extend(
-                transfer.opening.task.decode()
-                for transfer in transfers
-                if transfer.opening is not None
-            )
-            change(staged)
+            opened_tasks.extend(each.opening.task.decode() for each in transfers if each.opening)
+            letters.stage(partial(change, staged))
 
         is_sent_by_task = not acknowledged  # An open task may use the overdraft.
         finish = partial(on_committed, opened_tasks)
@@ -122,7 +114,7 @@ def commit_with_sends(
 
     def admit_items(addressed: Sequence[SendItem]) -> None:
         offers = [_offer_in_sends(request, mailbox, item, acknowledged) for item in addressed]
-        admit_with_objects(request, offers, acknowledged, commit)
+        admit_with_objects(request, offers, acknowledged, partial(letters.address, commit))
 
     if any(map(is_for_capability, items)):
         router.route(items, admit_items)
@@ -157,10 +149,6 @@ def _may_return_dead_letter(
         if any(line.can_hold_tasks and mailbox.address in line.quarantines for line in lines):
             return True
     return any(name in request.payload for name in _KEPT_HEADERS)
-
-
-def _allows_new(request: Request) -> bool:
-    return bool(decode(_redrive_decoder, request.payload).allow_new)
 
 
 def admit_with_objects(

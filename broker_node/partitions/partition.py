@@ -39,12 +39,14 @@ from broker_node.mailbox.model import ConnectionId, Mailbox, StorageBackend, Tra
 from broker_node.mailbox.operations.answers import Answers
 from broker_node.mailbox.operations.dead_letters import DeadLetters
 from broker_node.mailbox.operations.reclaimer import Reclaimer
+from broker_node.mailbox.operations.returns import Returns
 from broker_node.mailbox.operations.sends import AtomicSends
 from broker_node.mailbox.reading.ack_processor import AckProcessor
 from broker_node.mailbox.reading.fetcher import Fetcher
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reading.hand_over import HandOver
 from broker_node.mailbox.reading.reader import MessageReader
+from broker_node.mailbox.reading.release import Release
 from broker_node.mailbox.recorded_replies import RecordedReplies
 from broker_node.mailbox.reports.description import describe, describing_rows, summarize
 from broker_node.mailbox.reports.load import ask_load
@@ -200,6 +202,7 @@ class Partition:
         self.claims = Claims(self.mailboxes, self.tasks.store, self.transfers)
         self.sends = AtomicSends(self.writer, self.transfers, self.tasks, self.contexts)
         self.answers = Answers(self.mailboxes, self.tasks, self.sends, self.transfers)
+        self.returns = Returns(self.mailboxes, self.groups, self.transfers, self.tasks.inputs)
         self.dead_letters = DeadLetters(
             self.ack_processor, self.deleter, self.transfers, self.tasks
         )
@@ -629,10 +632,14 @@ class Partition:
         self.tasks.on_loaded(mailbox)
 
     def on_returned(
-        self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], reason: str | None = None
+        self,
+        mailbox: Mailbox,
+        group: Group,
+        deliveries: list[Delivery],
+        release: Release | None = None,
     ) -> None:
         """No worker has these messages any more."""
-        self.tasks.on_returned(mailbox, group, deliveries, reason)
+        self.tasks.on_returned(mailbox, group, deliveries, release)
 
     def on_resumed(self, mailbox: Mailbox, group: Group, delivery: Delivery) -> None:
         """The worker of an expired lease has this message again."""

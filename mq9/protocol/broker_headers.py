@@ -28,6 +28,8 @@ NAMES: Final = (
     "cleanup",
     # A retry starts a sealed task that has stored no work.
     "restarted",
+    # Who gets a dead letter that has returned.
+    "returned",
     # Who has answered a question.
     "answered",
     # An entry in the conversation of an agent.

@@ -180,7 +180,7 @@ _COMMON_BLOCK: Final = re.compile(
 _SHARED_OPTIONS_KEPT: Final = internal_bound("protocol.headers.shared_options", 1024)
 _OPTION_LINES: Final = lines(*[option.header for option in OPTIONS])
 _RECIPIENTS: Final = headers_with(Trait.RECIPIENTS)
-_TASK_LINES: Final = lines(*headers_with(Trait.OF_TASK), "mq9-attempt")
+_TASK_LINES: Final = lines(*headers_with(Trait.OF_TASK), "mq9-attempt", "mq9-returned")
 _TOKEN: Final = re.compile(rb"~[\w-]*")
 _names_object: Final = re.compile(rb"(?i)9-object").search  # fast, because it begins with no letter
 # Some clients ignore any kind of space around the name of a header, or end a line at a single CR or
@@ -377,7 +377,7 @@ def with_task(block: bytes, task: bytes, attempt: int = 0) -> bytes:
 
 
 def without_task(block: bytes) -> bytes:
-    """The block for a copy in another mailbox, where the message belongs to no task."""
+    """The block for a copy in another mailbox, where the message belongs to no task or group."""
     return without_lines(block, _TASK_LINES)
 
 
@@ -467,7 +467,7 @@ _PLAIN_BLOCK: Final = re.compile(
 )
 _DELIVERY_LINE: Final = re.compile(rb"(?im)^(?:%b): .*\n" % "|".join(sorted(_OF_DELIVERY)).encode())
 # Clients do not list these among the headers of a received message.
-HIDDEN_HEADERS: Final = _OF_DELIVERY | {"mq9-attempt", *headers_with(Trait.HIDDEN)}
+HIDDEN_HEADERS: Final = _OF_DELIVERY | {"mq9-attempt", "mq9-returned", *headers_with(Trait.HIDDEN)}
 # The decoded block of most messages that a window delivers: task, attempt, msg_id, create time,
 # deliveries and fencing token.
 USUAL_DELIVERY: Final = re.compile(

@@ -76,7 +76,7 @@ async def test_redrive_names_the_letters_of_another_redrive(clocked):
         await client.fetch("failed", group_name=GROUP, deliver="earliest", num_msgs=2, fence=True)
         done = Cli(clocked.url).ok("dlq", "redrive", "failed", "--all")
     assert done.out == "1\n"
-    assert "skipped 2 dead letters" in done.err
+    assert "skipped 2 dead letters: another redrive has taken it" in done.err
 
 
 @pytest.mark.parametrize(("count", "size"), [(1000, 20), (50, 100_000)])

@@ -58,7 +58,7 @@ from broker_node.commands.request_ids import identify
 from broker_node.commands.request_slots import slot_for, slot_of_mailbox
 from broker_node.commands.routing.in_flight import RoutedInFlight
 from broker_node.mailbox.context import context, entries
-from broker_node.mailbox.operations import answers
+from broker_node.mailbox.operations import answers, returns
 from broker_node.mailbox.reports.load import READ_LOAD, on_load_query
 from broker_node.mailbox.routing.pins import PIN
 from broker_node.mailbox.shared.flows import READ_FLOWS, FlowReport, OnFlows, total_flows
@@ -202,6 +202,7 @@ class MailboxRouter:
             ),
             claims.CLAIM: lambda slot, body, done: served(slot).claims.on_request(body, done),
             answers.ANSWER: lambda slot, body, done: served(slot).answers.on_request(body, done),
+            returns.AUDIENCE: lambda slot, body, done: served(slot).returns.on_request(body, done),
             READ_LOAD: lambda slot, body, done: on_load_query(served(slot).writer, body, done),
             EVACUATE: lambda slot, body, done: served(slot).tasks.rerouting.on_evacuate(body, done),
             PIN: lambda slot, body, done: served(slot).pins.on_request(body, done),

@@ -19,8 +19,10 @@ import msgspec
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
+from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.operations.own_letters import drop_all_letters
+from broker_node.mailbox.tasks.copies import begin_sweep
+from broker_node.mailbox.tasks.notes import DropCopies
 from broker_node.partitions.partition import Partition
 from broker_node.storage.archive import Block
 from broker_node.storage.interface import Table
@@ -33,7 +35,7 @@ from mq9.common.config.features import EVICTED_TASKS
 from mq9.errors import Mq9Error, NotFound, NotLoaded, error
 from mq9.protocol.headers import TASK_START, task_in
 from mq9.protocol.replies import success
-from mq9.protocol.requests import decode
+from mq9.protocol.requests import Count, decode
 
 log = logging.getLogger("mq9.archive")
 
@@ -49,6 +51,7 @@ class PurgeRequest(msgspec.Struct, forbid_unknown_fields=True):
     what: str | None = None
     user: str | None = None
     after: str | None = None
+    until_id: Count | None = None  # Later messages stay.
 
 
 class _Removals:
@@ -74,6 +77,7 @@ class _Kind(NamedTuple):
     id_bytes: slice  # The part of a position that is the id of its item.
     # It gets the id and the user whose items go, and returns False if the item stays.
     remove: Callable[[Partition, Mailbox, bytes, str | None], bool]
+    until_id: int | None = None  # of messages: the last one that goes
 
 
 def _remove_upload(partition: Partition, mailbox: Mailbox, digest: bytes, user: str | None) -> bool:
@@ -183,6 +187,8 @@ def handle(request: Request) -> None:
         raise error("INVALID_REQUEST", reason=f"what must be one of {', '.join(names)}")
     if body.user and body.what in ("delayed", "messages", _MISSING, _UNREACHABLE):
         raise error("INVALID_REQUEST", reason="the broker does not know the user of a message")
+    if body.until_id is not None and body.what != "messages":
+        raise error("INVALID_REQUEST", reason="until_id is only for messages")
     if not _is_position(body.after or ""):
         raise error("INVALID_REQUEST", reason="after is not a `next` of this command")
     mailbox = request.mailbox()
@@ -193,6 +199,7 @@ def handle(request: Request) -> None:
     if kind is None:
         scan = _purge_missing(request, start, with_unreachable=body.what == _UNREACHABLE)
     else:
+        kind = kind._replace(until_id=body.until_id)
         scan = _purge(request, mailbox, kind, max(kind.start, start), body.user or None)
     request.partition.run_scan(request, mailbox, scan)
 
@@ -249,10 +256,17 @@ def _purge(request: Request, mailbox: Mailbox, kind: _Kind, start: bytes, user: 
             yield missing
             continue
         if not start:
-            if kind.table is Table.MESSAGE:
-                drop_all_letters(request.partition.mailboxes, mailbox)
+            if kind.table is Table.MESSAGE and kind.until_id != 0:
+                _drop_letters(request.partition.mailboxes, mailbox, kind.until_id or 0)
             break
     _reply(request, mailbox, removals, start)
+
+
+def _drop_letters(mailboxes: Mailboxes, source: Mailbox, until_id: int) -> None:
+    """Plan the deletion of the own dead letters of the purged messages, with the open batch."""
+    if (place := mailboxes.place_of(source)) is not None:
+        with place.backend.commit.atomic():
+            begin_sweep(place, DropCopies(b""), mailboxes.clock.wall_ms(), until_id)
 
 
 def _reply(request: Request, mailbox: Mailbox, removals: _Removals, start: bytes) -> None:
@@ -296,9 +310,12 @@ def _first_keys(mailbox: Mailbox, kind: _Kind, start: bytes) -> Iterator[bytes]:
         prefix = pack_u64(mailbox.id)
         yield from mailbox.backend.store.keys(kind.table, prefix + start, prefix + kind.stop, 1)
         return
+    last_id = (
+        mailbox.visible_id if kind.until_id is None else min(kind.until_id, mailbox.visible_id)
+    )
     for tier in range(start[0], TIERS):
         after_id = int.from_bytes(start[1:9]) if tier == start[0] else 0
-        if after_id < mailbox.visible_id:
+        if after_id < last_id:
             yield from mailbox.store.keys(
-                kind.table, *tier_range(mailbox.id, tier, after_id, mailbox.visible_id), 1
+                kind.table, *tier_range(mailbox.id, tier, after_id, last_id), 1
             )

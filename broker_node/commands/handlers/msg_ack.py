@@ -164,9 +164,7 @@ def _commit_once(request: Request, body: AckRequest, mailbox: Mailbox, ack: Ack)
         request.finish(failure, success(tasks=tasks) if tasks else OK)
 
     change = partial(request.partition.ack_processor.ack, mailbox, ack)
-    commit_with_sends(
-        request, mailbox, body.sends, change, on_committed, acknowledged=ack.msg_ids[-1]
-    )
+    commit_with_sends(request, mailbox, body.sends, change, on_committed, ack=ack)
 
 
 def _parse_ack(request: Request, body: AckRequest, mailbox: Mailbox) -> Ack:
@@ -198,6 +196,7 @@ def _parse_ack(request: Request, body: AckRequest, mailbox: Mailbox) -> Ack:
         owner=request.lease_owner,
         lease_ms=lease_ms(request, mailbox, body.ack_wait_ms),
         is_nack=nack and not body.outcome,
+        is_raised=body.raised,
     )
 
 

@@ -5,19 +5,39 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
+import msgspec
+
 from broker_node.base.callbacks import Done
+from broker_node.commands.letter_outcomes import stage_deletion
 from broker_node.commands.request import Request
-from broker_node.mailbox.operations.own_letters import drop_letters_of
 from mq9.errors import Mq9Error, error
 from mq9.protocol.replies import success
+from mq9.protocol.requests import decode
 
 _DIGITS_MAX: Final = 19  # of an id below 2**63
 
 
+class DeleteRequest(msgspec.Struct):
+    """The body of MSG.DELETE."""
+
+    returned: bool = False  # The client has resumed the task of this letter, so it rejects nothing.
+
+
+_decoder: Final = msgspec.json.Decoder(DeleteRequest)
+
+
 def handle(request: Request) -> None:
-    """The body is ignored. Reply: `{error:"", deleted:true}`, once the deletion is durable."""
+    """Reply: `{error:"", deleted:true}`, once the deletion is durable."""
     reply = success(deleted=True)
     delete(request, reply, partial(request.finish, reply=reply))
+
+
+def _is_sent_on(body: bytes) -> bool:
+    """Return the field `returned`. The published protocol permits any body."""
+    try:
+        return decode(_decoder, body).returned
+    except Mq9Error:
+        return False
 
 
 def delete(request: Request, reply: bytes, done: Done) -> None:
@@ -32,6 +52,7 @@ def delete(request: Request, reply: bytes, done: Done) -> None:
         request.event.set_ids((int(last),))
     partition = request.partition
     mailbox = request.mailbox()
+    is_sent_on = _is_sent_on(request.payload)
 
     def fail(failure: Mq9Error) -> None:
         if partition.has_moved():
@@ -42,9 +63,7 @@ def delete(request: Request, reply: bytes, done: Done) -> None:
 
     def stage() -> None:
         with mailbox.backend.commit.atomic():
-            header = partition.deleter.delete(mailbox, int(last), done)
-            partition.tasks.reviews.report_deletion(mailbox, header)
-            drop_letters_of(partition.writer, mailbox, int(last))
+            stage_deletion(request, mailbox, int(last), done, is_sent_on=is_sent_on)
             request.record(reply)
 
     partition.run_when_visible(mailbox, stage, fail)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator
 
 from broker_node.base.scans import Scan
+from broker_node.commands.letter_outcomes import reply_with_outcomes
 from broker_node.commands.message_lists import MessageList
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
@@ -35,6 +36,9 @@ def handle(request: Request) -> None:
     body = decode(query_decoder, request.payload)
     partition = request.partition
     mailbox = request.mailbox()
+    if body.outcomes_of is not None:
+        partition.run_scan(request, mailbox, reply_with_outcomes(request, body.outcomes_of))
+        return
     encoding = query_encoding(
         body, request.payload, request.client.name, partition.settings.encoding
     )

@@ -124,8 +124,9 @@ def _corrected_offer(request: Request, task: Task) -> Offer:
     if headers.is_sealed(old.header) != headers.is_sealed(request.header):
         reason = "the new input must be sealed if the task is, and only then"
         raise error("INVALID_REQUEST", reason=reason)
-    # mq9-from tells the worker who in another cluster has written the old input.
-    kept = headers.without(old.header, *_OF_PAYLOAD, "mq9-from")
+    # mq9-from tells the worker who in another cluster has written the old input. The new one is
+    # no repetition, so all readers get it.
+    kept = headers.without(old.header, *_OF_PAYLOAD, "mq9-from", "mq9-returned")
     given = headers.values(request.header, *_OF_PAYLOAD)
     if request.subject.startswith(FROM_PEER):
         given |= headers.values(request.header, "mq9-from")

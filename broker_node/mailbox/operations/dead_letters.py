@@ -46,6 +46,7 @@ from broker_node.mailbox.reading.ack_processor import AckProcessor
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.state.delivery import DELAYED, Delivery
 from broker_node.mailbox.state.group import Group, Role
+from broker_node.mailbox.tasks.copies import OF_TASK_LINE
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.writing.admission import DEAD_LETTER, OWN_LETTER, Offer, admit
 from broker_node.mailbox.writing.deleter import MessageDeleter
@@ -56,10 +57,11 @@ from broker_node.storage.layout import message_key, tier_range
 from broker_node.storage.records import message_size
 from mq9.common.base.backoff import next_pause
 from mq9.common.base.clock import Clock, shown_ms
-from mq9.common.config.features import TASKS
+from mq9.common.config.features import RETURNED_LETTERS, TASKS
 from mq9.errors import CapacityError, Mq9Error, NotLoaded
+from mq9.protocol import returned
 from mq9.protocol.address import OWN_LETTERS
-from mq9.protocol.headers import dead_letter_header, task_in
+from mq9.protocol.headers import dead_letter_header, has, task_in
 from mq9.protocol.message import Fetched
 from mq9.protocol.options import SendOptions
 
@@ -195,9 +197,9 @@ class DeadLetters:
         """Return the copy of `original` with the history of `item`, and its task's receipt."""
         source = mailbox.definition
         tier, msg_id, message, _ = original
-        lines = _history(group, item, self.mailboxes.clock)
-        if self.tasks.has_stored_work(mailbox, task_in(item.message.header)):
-            lines += b"mq9-dead-letter-resume: true\r\n"
+        lines = self._task_lines(mailbox, group, task_in(item.message.header))
+        lines += _history(group, item, self.mailboxes.clock)
+        lines += self.way_back(mailbox, group, message.header)
         header = dead_letter_header(
             message.header, mailbox.address, reason, item.deliveries, msg_id, lines
         )
@@ -217,6 +219,31 @@ class DeadLetters:
             guard_ticket=GuardTicket(),
         )
         return offer, receipt
+
+    def _task_lines(self, mailbox: Mailbox, group: Group, task_id: bytes) -> bytes:
+        """Return the header lines that name the task of a letter, if it has one.
+
+        The failure of a reader is not that of the task, so its return must not retry the task.
+        """
+        if not task_id:
+            return b""
+        task = self.tasks.store.find(mailbox, task_id)
+        is_owner = task is not None and task.record.group == group.name
+        if group.role in (Role.READER, Role.STANDBY) and not is_owner:
+            return OF_TASK_LINE % task_id
+        lines = b"mq9-dead-letter-task: %b\r\n" % task_id
+        if self.tasks.has_stored_work(mailbox, task_id):
+            lines += b"mq9-dead-letter-resume: true\r\n"
+        return lines
+
+    def way_back(self, mailbox: Mailbox, group: Group, header: bytes) -> bytes:
+        """Return the header lines with which the letter of this message returns to its group."""
+        if has(header, "mq9-dead-letter-from"):  # A letter of a letter returns to the first origin.
+            return b""
+        # During an upgrade, a letter that names its group cannot return.
+        is_named = self.mailboxes.owner.feature_level >= RETURNED_LETTERS or len(mailbox.groups) > 1
+        name = returned.encoded(group.name) if is_named else None
+        return returned.letter_lines(name, returned.first_id_in(header))
 
     def _target_definition(self, mailbox: Mailbox, address: bytes) -> Definition:
         """Return the definition with which a missing dead-letter mailbox is created."""
@@ -434,9 +461,8 @@ def _last_error(group: Group, msg_id: int) -> str:
 
 
 def _history(group: Group, item: Fetched, clock: Clock) -> bytes:
-    """Return header lines with the task that has failed, and the reasons of the failed attempts."""
-    task = task_in(item.message.header)
-    lines = b"mq9-dead-letter-task: %b\r\n" % task if task else b""
+    """Return header lines with the reasons of the failed attempts."""
+    lines = b""
     last_error = _last_error(group, item.msg_id)
     if last_error:
         attempts = [

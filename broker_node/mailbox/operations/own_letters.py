@@ -71,10 +71,3 @@ def drop_letters_of(writer: MessageWriter, source: Mailbox, msg_id: int) -> None
     since_ms = next((each.create_ms for each in stored if each is not None), 0)
     order = DropCopies(b"", since_ms=since_ms, original_ids=(msg_id,))
     begin_sweep(place, order, writer.mailboxes.clock.wall_ms())
-
-
-def drop_all_letters(mailboxes: Mailboxes, source: Mailbox) -> None:
-    """Plan the deletion of the letters that a mailbox has now, with the open batch."""
-    if (place := mailboxes.place_of(source)) is not None:
-        with place.backend.commit.atomic():
-            begin_sweep(place, DropCopies(b""), mailboxes.clock.wall_ms())

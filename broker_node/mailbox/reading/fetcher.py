@@ -65,6 +65,7 @@ from mq9.errors import Mq9Error, NotLoaded, StorageError, error
 from mq9.protocol.headers import TASK_START
 from mq9.protocol.message import Fetched, StoredMessage
 from mq9.protocol.priority import NORMAL
+from mq9.protocol.returned import MARK as RETURNED_MARK
 
 
 @holds(for_requests="deferred to_wake", for_clients="long_poll_count long_polls_of _of_feed")
@@ -367,7 +368,8 @@ class Fetcher:
         mailbox, params, window = poll.mailbox, poll.params, poll.window
         if window is None or poll.done is None or poll.is_searching:
             return False
-        if params.tags or message.header.startswith(TASK_START) or self.leases.closing:
+        needs_decision = message.header.startswith(TASK_START) or RETURNED_MARK in message.header
+        if params.tags or needs_decision or self.leases.closing:
             return False
         group = self.groups.find(mailbox, params.group)
         if group is None or not group.is_start_durable or not group.has_read(msg_id - 1):

@@ -38,6 +38,7 @@ from broker_node.storage.layout import TIERS
 from broker_node.storage.records import message_size
 from mq9.common.config.limits import SCAN_ROW_BYTES, UNACKED_PER_GROUP_MAX
 from mq9.errors import NotLoaded, StorageError
+from mq9.protocol import returned
 from mq9.protocol.headers import TASK_START
 from mq9.protocol.message import Fetched, StoredMessage
 
@@ -280,8 +281,15 @@ class Taker:
                 return
             message = found
             batch.needs_commit = True
-        else:
+        elif returned.MARK not in message.header:
             group.lease(batch.lease, delivery)
+        elif returned.is_for_group(message.header, group.name):
+            group.lease(batch.lease, delivery)
+            message = message._replace(header=returned.unmarked(message.header))
+        else:  # It is the dead letter of another group, and this one has the original.
+            batch.rows_skipped += 1
+            self.groups.stage_changes(mailbox, group, group.ack([delivery]))
+            return
         batch.add(
             Fetched(delivery.tier, delivery.msg_id, message, delivery.count),
             len(message.header) + len(message.payload),

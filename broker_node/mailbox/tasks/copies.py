@@ -46,17 +46,18 @@ class CopySweep(msgspec.Struct, array_like=True):
     tier: int = 0  # TIERS means that the sweep is complete.
     after_id: int | None = None  # None until the search of this tier has begun.
     position: bytes = b""  # The position among the freed children.
+    until_id: int = 0  # Own dead letters of later messages stay; 0: no limit.
 
 
 _decode: Final = msgspec.msgpack.Decoder(CopySweep).decode
 
 
-def begin_sweep(mailbox: Mailbox, order: DropCopies, now_ms: int) -> None:
+def begin_sweep(mailbox: Mailbox, order: DropCopies, now_ms: int, until_id: int = 0) -> None:
     """Plan a sweep, in an atomic block. The mailbox of a stream has none."""
     if mailbox.definition.stream:
         return
     key = step_key(mailbox.id, StepRow.SWEEP, 0, secrets.randbits(63))
-    _plan(mailbox, key, CopySweep(order, mailbox.last_id), now_ms)
+    _plan(mailbox, key, CopySweep(order, mailbox.last_id, until_id=until_id), now_ms)
     mailbox.after_ack_commit(ignore_result)
 
 
@@ -120,7 +121,7 @@ def _sweep_tier(writer: MessageWriter, mailbox: Mailbox, sweep: CopySweep) -> in
         is_too_new = message is not None and 0 < order.until_ms < message.create_ms
         if msg_id > sweep.last_id or is_too_new:
             break
-        if message is not None and _belongs(message, order):
+        if message is not None and _belongs(message, sweep):
             with suppress(NotFound):  # Its removal is already staged.
                 writer.deleter.delete(mailbox, msg_id, ignore_result)
             work += _ROWS_PER_REMOVAL
@@ -132,21 +133,24 @@ def _sweep_tier(writer: MessageWriter, mailbox: Mailbox, sweep: CopySweep) -> in
     return work
 
 
-def _is_letter_of(letter: StoredMessage, original_ids: tuple[int, ...]) -> bool:
-    """Whether an own dead letter is a copy of one of these messages. No ids mean all messages."""
+def _is_letter_of(letter: StoredMessage, sweep: CopySweep) -> bool:
+    """Whether an own dead letter is a copy of a message of the sweep. No ids mean all messages."""
     # If the message was itself a dead letter, its own line comes first.
     _, original_id = _ORIGINAL_IDS.findall(letter.header)[-1]
-    return not original_ids or int(original_id) in original_ids
+    if 0 < sweep.until_id < int(original_id):
+        return False
+    return not sweep.order.original_ids or int(original_id) in sweep.order.original_ids
 
 
-def _belongs(message: StoredMessage, order: DropCopies) -> bool:
+def _belongs(message: StoredMessage, sweep: CopySweep) -> bool:
     """Whether a message belongs to the deleted task.
 
     Most messages name their task in a header. A copy from an earlier release names only its
     original, and the copy of an event names its task in the payload.
     """
+    order = sweep.order
     if not order.task:
-        return _is_letter_of(message, order.original_ids)
+        return _is_letter_of(message, sweep)
     named = values(message.header, "mq9-task", "mq9-of-task", "mq9-dead-letter-task")
     if b"mq9-task" in named:
         return named[b"mq9-task"] == order.task

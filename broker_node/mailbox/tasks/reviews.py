@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from broker_node.mailbox.model import DeadLetterReceipt, Mailbox, Transfer
-from broker_node.mailbox.state.task_record import Letter, Task, TaskEvent
+from broker_node.mailbox.state.task_record import Task, TaskEvent
 from broker_node.mailbox.tasks.events import SessionCopies
 from broker_node.mailbox.tasks.labels import add_labels, add_tags
 from broker_node.mailbox.tasks.notes import DropLetter, LetterDeleted, LetterStored
@@ -71,13 +71,13 @@ class Reviews:
         receipt = DeadLetterReceipt(mailbox.address, task.id, NO_ORIGINAL)
         self._transfers.stage(mailbox, replace(letter, header=header, receipt=receipt))
 
-    def release(self, mailbox: Mailbox, task: Task) -> None:
+    def release(self, mailbox: Mailbox, task: Task, user: str) -> None:
         """Store the input as the first message of the task. Its deadline stays."""
         record, now_ms = task.record, self._writer.mailboxes.clock.wall_ms()
         row = latest_row(mailbox, task.id, TaskRow.HELD_INPUT, 0)
         held = msgspec.msgpack.decode(row, type=Transfer)
         message = from_transfer(held)
-        self.end(mailbox, task)
+        self.end(mailbox, task, released_by=user)
         self._writer.accept(mailbox, message)
         tier, msg_id = held.tier, mailbox.last_id
         add_tags(mailbox, task, held.tags.split(b","))
@@ -87,19 +87,24 @@ class Reviews:
         self._sessions.copy_input(mailbox, task, message)
         self._store.stage(mailbox, task, event)
 
-    def end(self, mailbox: Mailbox, task: Task) -> None:
-        """Delete the held input and its letter. The caller then stages the task."""
+    def end(self, mailbox: Mailbox, task: Task, *, released_by: str | None = None) -> None:
+        """Delete the held input and its letter. The caller then stages the task.
+
+        `released_by` is the reviewer, or None if the task ends without a release.
+        """
         letter = task.record.letter
         task.record.end_review()
         put_row(mailbox, task, TaskRow.HELD_INPUT, 0, b"")
         if letter is not None:
-            self._drop(mailbox, task.id, letter)
+            note = DropLetter(task.id, letter, released_by or "", has_ended=released_by is None)
+            self._drop(mailbox, note)
 
     def on_letter_stored(self, mailbox: Mailbox, note: LetterStored) -> None:
         """Remember where the letter is, or drop it if the review has ended since."""
         task = self._store.find(mailbox, note.task)
         if task is None or not task.record.quarantine:
-            self._drop(mailbox, note.task, note.letter)
+            has_ended = task is None or task.record.has_ended
+            self._drop(mailbox, DropLetter(note.task, note.letter, has_ended=has_ended))
             return
         task.record.record_dead_letter(note.letter)
         self._store.stage(mailbox, task, None)
@@ -120,6 +125,5 @@ class Reviews:
         if task is not None and task.record.quarantine == note.quarantine:
             self._store.stage(mailbox, task, TaskEvent(TaskState.REJECTED, reason=_DELETED_REASON))
 
-    def _drop(self, mailbox: Mailbox, task_id: bytes, letter: Letter) -> None:
-        note = DropLetter(task_id, letter)
-        self._transfers.send_note(mailbox.backend, mailbox.address, letter.address, note)
+    def _drop(self, mailbox: Mailbox, note: DropLetter) -> None:
+        self._transfers.send_note(mailbox.backend, mailbox.address, note.letter.address, note)

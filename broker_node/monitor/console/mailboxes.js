@@ -3,25 +3,19 @@ import { chatView, isOfConversation } from "./conversation.js";
 import { allSchedules, deliverySections } from "./delivery.js";
 import { sessionList } from "./devices.js";
 import { ask, askButton, notify } from "./dialog.js";
-import {
-  allOf,
-  isDead,
-  isHeld,
-  read,
-  reasonOf,
-  REDRIVE_GROUP,
-  removeAll,
-  returnAll,
-  sourceOf,
-} from "./letters.js";
+import { idsOf, isDead, isHeld, lastIdOf, originOf, read, reasonOf } from "./letters.js";
+import { REDRIVE_GROUP, removeAll, sourceOf, taskOf } from "./letters.js";
 import { pauseButton, pauseNotice } from "./pause.js";
+import { returnAll } from "./redrive.js";
+import { askToRemove } from "./removal.js";
 import { Selection } from "./selection.js";
 import { client, collect, findMailboxes, mailboxLink, missingHint, namesHint } from "./session.js";
 import { addressPart, page, searchForm } from "./session.js";
 import { isStream, streamFacts, streamList } from "./streams.js";
 import { isCutList, ownMailboxes } from "./tenant.js";
 import { ago, badge, button, bytesOf, choice, count, duration } from "./ui.js";
-import { h, lagCount, link, payload, plural, section, size, table, textOf } from "./ui.js";
+import { h, keyed, lagCount, link, onOpen, payload, plural, section } from "./ui.js";
+import { size, table, textOf } from "./ui.js";
 
 const PAGE = 50;
 const GROUPS_MAX = 3; // in the list of mailboxes
@@ -127,6 +121,7 @@ function mailboxTable(list, empty) {
       mailboxLink(each),
       each.delivery_pause && [" ", badge("delivery paused")],
     );
+    keyed(name, each.id ?? each.mail_address);
     return [name, ...numbers, ...age, groupsOf(each), each.desc.slice(0, 100) || "–"];
   });
   return table(
@@ -158,8 +153,8 @@ async function describe(address) {
     return await client.request(`MAILBOX.INFO.${address}`);
   } catch (failure) {
     if (failure.code !== "FORBIDDEN") throw failure;
-    await read(address, 1, 1);
-    return { mail_address: address, desc: "", groups: [], last_msg_id: Infinity, isPartial: true };
+    const last_msg_id = await lastIdOf(address);
+    return { mail_address: address, desc: "", groups: [], last_msg_id, isPartial: true };
   }
 }
 
@@ -196,9 +191,10 @@ export async function mailbox({ parts: [address, from = ""], refresh }) {
   for (const [verb, suitable, kind] of ACTIONS)
     selection.action(
       verb,
-      (chosen) => dialogs[verb](plural(chosen.length, "message"), () => [chosen]),
+      (chosen) => dialogs[verb](plural(chosen.length, "message"), idSet(chosen)),
       { suitable, kind },
     );
+  const isWhole = box.isPartial ? first === 1 && !hasNewer : messages.length === box.messages;
   const isChat = !from && messages.some(isOfConversation) && !messages.some(sourceOf);
   const stored = [
     section(box.isPartial ? "Messages" : plural(box.messages, "message"), selection.bar(), views),
@@ -212,7 +208,7 @@ export async function mailbox({ parts: [address, from = ""], refresh }) {
     box.agent && h("p.hint", "The mailbox ", h("code.id", address.split("~")[0])),
     pauseNotice(address, box, refresh),
     h("p", messages.some(isHeld) ? hint : box.desc),
-    actions(address, box, messages, dialogs, refresh),
+    actions(address, box, messages, { dialogs, refresh, isWhole }),
     await deliverySections(address, box, refresh),
     (groups.length > 0 || !(isChat || box.isPartial || messages.some(sourceOf))) &&
       section(
@@ -241,14 +237,25 @@ const IF_NOT_RESUMABLE = {
   ],
 };
 
-/** For each action, a function that returns the arguments of `ask`. `what` names the messages, and `lists()` returns them. */
+const FALLBACK_GROUP = {
+  label: "Group for a letter whose own group is gone or unknown (optional)",
+  name: "fallback_group",
+};
+
+const idSet = (messages) => new Set(messages.map((each) => each.msg_id));
+
+/** For each action, a function that returns the arguments of `ask`. `what` names the messages, and `ids` is the set of their ids, or its promise. */
 function dialogsOf(address, refresh) {
   const dialog =
     (verb, participle, text, action, fields = []) =>
-    (what, lists) => {
-      const run = async (values) =>
-        (await action(address, lists(), values).finally(refresh)).report("message", participle);
-      return [`${verb} ${what}`, text, fields, verb, run];
+    (what, ids) => {
+      const run = async (values) => {
+        const pending = await ids;
+        // A second confirmation applies to those that are left.
+        if (!pending.size) return;
+        (await action(address, pending, values).finally(refresh)).report("message", participle);
+      };
+      return [h("span", `${verb} `, what), text, fields, verb, run];
     };
   return {
     Release: dialog(
@@ -266,21 +273,32 @@ function dialogsOf(address, refresh) {
     Return: dialog(
       "Return",
       "returned",
-      "Each message goes back to the mailbox where it failed, for redelivery. A task resumes after its finished steps.",
+      "Each message goes back to the consumer group that gave it up. A task resumes after its finished steps.",
       returnAll,
-      [IF_NOT_RESUMABLE],
+      [IF_NOT_RESUMABLE, FALLBACK_GROUP],
     ),
     Delete: dialog("Delete", "deleted", "Deleted messages cannot be recovered.", removeAll),
   };
 }
 
-function actions(address, box, messages, dialogs, refresh) {
-  const forAll = (verb, what, wanted, kind) =>
-    button(
-      `${verb} ${what}`,
-      () => ask(...dialogs[verb](what, () => allOf(address, box.last_msg_id, wanted))),
-      kind,
+/** `isWhole`: the page shows all messages of the mailbox. */
+function actions(address, box, messages, { dialogs, refresh, isWhole }) {
+  // The dialog counts the messages that existed when the page was drawn, and applies to no others.
+  const askForAll = (verb, noun, wanted) => {
+    if (isWhole) {
+      const ids = idSet(messages.filter(wanted));
+      return ask(...dialogs[verb](plural(ids.size, noun), ids));
+    }
+    const what = h("span", `all ${noun}s (counting…)`);
+    const counting = idsOf(address, box.last_msg_id, wanted);
+    counting.then(
+      (ids) => (what.textContent = plural(ids.size, noun)),
+      (failure) => (what.textContent = `all ${noun}s (not counted: ${failure.message})`),
     );
+    ask(...dialogs[verb](what, counting));
+  };
+  const forAll = (verb, noun, wanted, kind) =>
+    button(`${verb} all ${noun}s`, () => askForAll(verb, noun, wanted), kind);
   const send = async ({ text, priority }) => {
     const { quarantined } = await client.request(`MSG.SEND.${address}`, text, {
       "mq9-priority": priority,
@@ -289,10 +307,6 @@ function actions(address, box, messages, dialogs, refresh) {
       quarantined ? "The content policy quarantined the message for review." : "Message sent.",
     );
     refresh();
-  };
-  const removeMailbox = async () => {
-    await client.request(`MAILBOX.REMOVE.${address}`);
-    location.hash = "#/mailboxes";
   };
   const fields = [
     { label: "Payload", name: "text", kind: "textarea", rows: 6 },
@@ -304,12 +318,12 @@ function actions(address, box, messages, dialogs, refresh) {
     },
   ];
   const kind = "dangerous";
-  const returnButton = messages.some(isDead) && forAll("Return", "all dead letters", isDead);
+  const returnButton = messages.some(isDead) && forAll("Return", "dead letter", isDead);
   if (messages.some(isHeld))
     return h(
       "div.bar",
-      forAll("Release", "all quarantined messages", isHeld),
-      forAll("Reject", "all quarantined messages", isHeld, kind),
+      forAll("Release", "quarantined message", isHeld),
+      forAll("Reject", "quarantined message", isHeld, kind),
       returnButton,
     );
   return h(
@@ -318,15 +332,15 @@ function actions(address, box, messages, dialogs, refresh) {
     returnButton,
     link("Tasks", ["tasks", address, "all"], "button"),
     pauseButton(address, box, refresh),
-    forAll("Delete", "all messages", undefined, kind),
-    askButton(
-      "Remove the mailbox",
-      "Its messages and groups are removed too.",
-      "Remove the mailbox",
-      removeMailbox,
-      { kind },
-    ),
+    forAll("Delete", "message", () => true, kind),
+    button("Remove the mailbox", () => askToRemove(address), kind),
   );
+}
+
+/** The parts of the link to the task of a message, if it has one. That of a letter is in its source. */
+function taskPartsOf(address, message) {
+  if (!sourceOf(message)) return message.task && ["task", address, message.task];
+  return taskOf(message) && ["task", originOf(address, message), taskOf(message)];
 }
 
 function messageView(address, message, selection, dialogs) {
@@ -343,15 +357,16 @@ function messageView(address, message, selection, dialogs) {
     "details.message",
     h("summary", facts, h("span.preview", preview), h("span", size(bytes.length))),
   );
+  const taskParts = taskPartsOf(address, message);
   const open = () => {
-    const { headers, key, tags, reply, task } = message;
+    const { headers, key, tags, reply } = message;
     const others = Object.entries({ key, tags: tags?.join(", "), "reply to": reply }).filter(
       ([, value]) => value,
     );
     const buttons = ACTIONS.filter(([, suitable]) => suitable(message)).map(([verb, , kind]) =>
       button(
         verb,
-        () => ask(...dialogs[verb](`message ${message.msg_id}`, () => [[message]])),
+        () => ask(...dialogs[verb](`message ${message.msg_id}`, idSet([message]))),
         kind,
       ),
     );
@@ -360,14 +375,13 @@ function messageView(address, message, selection, dialogs) {
       [...Object.entries(headers), ...others],
       "No headers.",
     );
-    view.append(
-      payload(bytes),
-      h("div.bar", buttons, task && link("See its task", ["task", address, task], "button")),
-      properties,
-    );
+    const taskLink = taskParts && link("See its task", taskParts, "button");
+    return [payload(bytes), h("div.bar", buttons, taskLink), properties];
   };
-  view.addEventListener("toggle", open, { once: true });
-  return h("div.selectable", selection.box(message, `message ${message.msg_id}`), view);
+  onOpen(view, open);
+  const box = selection.box(message, `message ${message.msg_id}`);
+  const letterLink = sourceOf(message) && taskParts && link("Task", taskParts, "button");
+  return keyed(h("div.selectable", box, view, letterLink), message.msg_id);
 }
 
 /** A stream stores the subject of a message in place of a reply subject. */
@@ -383,6 +397,6 @@ function streamMessageView(message) {
   const view = h("details.message", h("summary", facts));
   const properties = () =>
     table(["Header", "Value"], [["subject", message.reply], ...Object.entries(message.headers)]);
-  view.addEventListener("toggle", () => view.append(payload(bytes), properties()), { once: true });
-  return view;
+  onOpen(view, () => [payload(bytes), properties()]);
+  return keyed(view, message.msg_id);
 }

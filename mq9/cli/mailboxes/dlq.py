@@ -6,7 +6,10 @@ select letters with QUERY, which changes nothing. `redrive.py` returns the selec
 
 from __future__ import annotations
 
+import asyncio
 import json
+import time
+from collections import Counter
 from collections.abc import AsyncIterator, Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Final
@@ -18,12 +21,14 @@ from mq9.cli.common.bulk import Bulk
 from mq9.cli.common.command import MailboxSession, command
 from mq9.cli.common.mailbox_search import mailboxes_having
 from mq9.cli.common.parameters import Verbs, argument, option
-from mq9.common.config.limits import UNACKED_PER_GROUP_MAX
-from mq9.errors import Forbidden, NotFound
+from mq9.cli.mailboxes.letter_outcomes import LetterOutcome, message_with_id, outcomes_of
+from mq9.common.config.limits import RECONNECT_S, UNACKED_PER_GROUP_MAX
+from mq9.errors import Forbidden, NotFound, RequestError
 from mq9.errors import error as make_error  # `error` is an option
 from mq9.protocol.address import own_letters_address
 
 if TYPE_CHECKING:
+    from mq9.cli.mailboxes.redrive import Redrive
     from mq9.client.client import Client
     from mq9.client.data.message import Message
 
@@ -33,6 +38,9 @@ PREFIX: Final = "mq9-dead-letter-"
 _BLOCKED: Final = (
     f"a redrive can skip {UNACKED_PER_GROUP_MAX} other dead letters; redrive or delete older ones"
 )
+_TAKEN: Final = "another redrive has taken it"
+_LEASE_WAIT_S: Final = RECONNECT_S + 3  # for the leases of a redrive that has crashed
+_RETRY_S: Final = 1.0
 
 Address = Annotated[str, argument("Mailbox, dead-letter mailbox or agent.")]
 Source = Annotated[
@@ -67,8 +75,6 @@ async def _letters(
     client: Client, address: str, msg_ids: Collection[int] = ()
 ) -> AsyncIterator[Message]:
     """Yield the dead letters that exist now: those with these ids, or else all."""
-    from mq9.cli.mailboxes.redrive import message_with_id  # noqa: PLC0415  # --help does not need it
-
     named = (await message_with_id(client, address, each) for each in sorted(msg_ids))
     messages = named if msg_ids else client.query_all(address)
     async for message in messages:
@@ -183,8 +189,6 @@ async def show(
     session: MailboxSession, address: Address, msg_id: Annotated[int, argument("Dead letter id.")]
 ) -> None:
     """Print one dead letter, with the error of each attempt."""
-    from mq9.cli.mailboxes.redrive import message_with_id  # noqa: PLC0415  # --help does not need it
-
     async with session.open(address, dead_letters=True) as client:
         message = await message_with_id(client, address, msg_id)
     if message is None:
@@ -209,9 +213,13 @@ async def redrive(
     allow_new: Annotated[
         bool, option(help="If a task cannot be resumed, start a new one. It repeats all steps.")
     ] = False,
+    fallback_group: Annotated[
+        str | None,
+        option(metavar="GROUP", help="Gets the letters whose own group is gone or unknown."),
+    ] = None,
 ) -> None:
     """Return dead letters to their mailboxes, exactly once, and print how many.
-    A task resumes after its finished steps.
+    Only the group that gave a message up gets it again. A task resumes after its finished steps.
     """
     if not (msg_id or all_ or from_ or error):
         raise click.UsageError("name one or more ids, or use --all, --from or --error")
@@ -230,21 +238,57 @@ async def redrive(
             missing.discard(letter.msg_id)
             if _matches(letter, origins, error):
                 wanted.add(letter.msg_id)
-        letters = Redrive(client, source, allows_new=allow_new)
+        letters = Redrive(client, source, allows_new=allow_new, fallback_group=fallback_group)
+        await _return_all(client, source, letters, wanted, bulk)
+        # `wanted` has kept the letters that this redrive could not lease.
+        others = await outcomes_of(client, source, wanted)
+        others += await _outcomes_of_missing(client, source, missing)
+    if msg_id:
+        for each in others:
+            is_taken = each.stored and each.msg_id in wanted
+            bulk.fail(each.msg_id, each.as_error(_TAKEN if is_taken else ""))
+    else:
+        causes = Counter(each.as_error(_TAKEN if each.stored else "").text for each in others)
+        for cause, count in causes.items():
+            output.note(f"skipped {count} dead letters: {cause}")
+    bulk.finish({"redriven": len(bulk.done)}, str(len(bulk.done)))
+
+
+async def _outcomes_of_missing(
+    client: Client, source: str, msg_ids: set[int]
+) -> list[LetterOutcome]:
+    """Return what has become of letters that were gone before the redrive began."""
+    outcomes = await outcomes_of(client, source, msg_ids)
+    if not any(each.text for each in outcomes):
+        # An address stands for the own dead letters of its mailbox only while there are some.
+        with suppress(Forbidden, NotFound, RequestError):
+            return await outcomes_of(client, own_letters_address(source), msg_ids)
+    return outcomes
+
+
+async def _return_all(
+    client: Client, source: str, letters: Redrive, wanted: set[int], bulk: Bulk
+) -> None:
+    """Return the letters with these ids. Those that others hold or have removed stay `wanted`."""
+    end_s = time.monotonic() + _LEASE_WAIT_S
+    while True:
         async for letter in letters.read(wanted):
             with bulk.item(letter.msg_id):
                 await letters.send_back(letter)
+        is_blocked = letters.is_blocked
         await letters.release_rest()
-        # `wanted` has kept the letters that this redrive could not lease.
-        if letters.is_blocked:
-            for each in sorted(wanted):
-                bulk.fail(each, make_error("LIMIT_EXCEEDED", reason=_BLOCKED))
-        elif msg_id:
-            missing |= wanted
-        else:
-            taken = [each for each in wanted if await letters.exists(each)]
-            if taken:
-                output.note(f"skipped {len(taken)} dead letters that another redrive has taken")
-    for each in sorted(missing):
-        bulk.fail(each, make_error("MESSAGE_NOT_FOUND"))
-    bulk.finish({"redriven": len(bulk.done)}, str(len(bulk.done)))
+
+        leased_ids = []
+        for outcome in await outcomes_of(client, source, wanted):
+            if outcome.is_left_over:
+                wanted.remove(outcome.msg_id)
+                with bulk.item(outcome.msg_id):
+                    await letters.remove(outcome.msg_id)
+            elif outcome.stored and is_blocked:
+                wanted.remove(outcome.msg_id)
+                bulk.fail(outcome.msg_id, make_error("LIMIT_EXCEEDED", reason=_BLOCKED))
+            elif outcome.stored:
+                leased_ids.append(outcome.msg_id)
+        if not leased_ids or time.monotonic() > end_s:
+            return
+        await asyncio.sleep(_RETRY_S)

@@ -397,19 +397,22 @@ async def purge(
     tasks.
 
     Its settings, consumer groups and schedules stay. On a terminal, the command asks for
-    confirmation. Elsewhere, it removes messages only with --yes or --what. Finished tasks need
-    `--what tasks`. `--what missing` gives up the archived messages whose object is gone, so that
-    readers continue.
+    confirmation, and messages that arrive meanwhile stay. Elsewhere, it removes messages only with
+    --yes or --what. Finished tasks need `--what tasks`. `--what missing` gives up the archived
+    messages whose object is gone, so that readers continue.
     """
+    until_id = None
     if not (what or of):
-        if yes or _confirm(f"Remove all messages of {address}, and cancel its tasks?"):
+        if not yes and _has_terminal():
+            until_id = await _confirm_purge(session, address)
+        if yes or until_id is not None:
             what = (*_MESSAGES, *_UNUSED)
         else:
             output.note("the messages stay; --yes removes them too")
     async with session.open(address) as client:
         from mq9.client.requests.purge import mailbox_purge  # noqa: PLC0415  # not for --help
 
-        removed = await mailbox_purge(client, address, *what, user=of)
+        removed = await mailbox_purge(client, address, *what, user=of, until_id=until_id)
     text = ", ".join(f"{count} {kind.replace('_', ' ')}" for kind, count in removed.items())
     output.result({"removed": removed}, f"removed {text}", as_json=session.json)
     others = [kind for kind in _PURGED if kind not in removed]
@@ -419,12 +422,34 @@ async def purge(
         output.note(f"no space was freed; --what can also remove: {', '.join(others)}")
 
 
+async def _confirm_purge(session: MailboxSession, address: str) -> int:
+    """Ask whether to remove the present messages, and return the id of the last. Aborts on "no".
+
+    Delayed messages have no such id, so the question is repeated if there are more of them.
+    """
+
+    async def describe() -> MailboxInfo:
+        async with session.open(address) as client:
+            return await client.mailbox_info(address)
+
+    shown = await describe()
+    while True:
+        delayed = f" and {shown.delayed} delayed ones" if shown.delayed else ""
+        _confirm(f"Remove {shown.messages} messages{delayed} of {address}, and cancel their tasks?")
+        latest = await describe()
+        if latest.delayed <= shown.delayed and latest.created_at == shown.created_at:
+            return shown.last_msg_id
+        output.note("nothing was removed, because the mailbox has changed")
+        shown = latest
+
+
+def _has_terminal() -> bool:
+    return sys.stdin.isatty() and sys.stdout.isatty()
+
+
 def _confirm(question: str) -> bool:
     """Ask for confirmation on a terminal, and abort on "no". Returns False without a terminal."""
-    has_terminal = sys.stdin.isatty() and sys.stdout.isatty()
-    if not has_terminal:
-        return False
-    return click.confirm(question, abort=True)
+    return _has_terminal() and click.confirm(question, abort=True)
 
 
 @command(app, "rm")

@@ -1,13 +1,13 @@
 """Returns dead letters to their mailboxes, with the options of their senders.
 
 The letter of a task resumes this task, and the broker removes the letter. For any other letter, one
-request acknowledges it and sends the message. Both happen exactly once, also if the command is
-repeated.
+request acknowledges it, deletes it, and sends the message to the group that gave it up. Both happen
+exactly once, also if the command is repeated.
 
 All redrives read as one consumer group, so only one of them gets each letter. A redrive holds the
 leases of the letters that it skips, so that FETCH continues after them, and releases them last.
 
-docs/build/tasks.md has the rules. The console does the same in letters.js.
+docs/design/redrive.md has the rules. The console does the same in redrive.js.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from mq9.cli.mailboxes.letter_outcomes import outcomes_of
 from mq9.client.client import Client
 from mq9.client.data.message import Message
 from mq9.client.data.sealing import header
@@ -57,14 +58,23 @@ class _KeyedLetter(NamedTuple):
 class Redrive:
     """Reads one dead-letter mailbox as a consumer group."""
 
-    def __init__(self, client: Client, address: str, *, allows_new: bool = False) -> None:
+    def __init__(
+        self,
+        client: Client,
+        address: str,
+        *,
+        allows_new: bool = False,
+        fallback_group: str | None = None,
+    ) -> None:
         """Prepare a redrive.
 
-        With `allows_new`, a task that cannot be resumed starts as a new one.
+        With `allows_new`, a task that cannot be resumed starts as a new one. `fallback_group` gets
+        the letters whose own group is gone or unknown.
         """
         self._client = client
         self._address = address
         self._allows_new = allows_new
+        self._fallback_group = fallback_group
         # The fencing tokens of the leased letters that have not returned, by id.
         self._held: dict[int, str] = {}
         self._started_tasks: set[str] = set()
@@ -110,23 +120,47 @@ class Redrive:
         by_fence: dict[str, list[int]] = {}
         for msg_id, fence in self._held.items():
             by_fence.setdefault(fence, []).append(msg_id)
+        self._held.clear()
         for fence, msg_ids in by_fence.items():
-            with suppress(DeliveryLost):  # the end of the connection releases them too
-                await self._client.ack(
-                    self._address, GROUP, msg_ids, outcome="release", fence=fence
-                )
+            await self._release(fence, msg_ids)
+
+    async def _release(self, fence: str, msg_ids: list[int]) -> None:
+        """End the lease of these letters. One that has been deleted makes the broker refuse all."""
+        try:
+            await self._client.ack(self._address, GROUP, msg_ids, outcome="release", fence=fence)
+        except DeliveryLost:
+            if len(msg_ids) > 1:
+                for each in msg_ids:
+                    await self._release(fence, [each])
 
     async def send_back(self, letter: Message) -> None:
-        """Resume the task or send the message to its origin, and remove the dead letter."""
+        """Resume the task or send the message to its origin, and remove the dead letter.
+
+        If somebody else has removed the letter meanwhile, the error says who has done what.
+        """
         origin = letter.headers[_PREFIX + "from"]
-        is_resumed = False
-        if _TASK in letter.headers:
-            is_resumed = await self._resume(origin, letter)
-        if not is_resumed:
-            await self._send(origin, letter)
+        try:
+            is_resumed = _TASK in letter.headers and await self._resume(origin, letter)
+            if not is_resumed:
+                await self._send(origin, letter)
+        except UnavailableError:
+            raise
+        except Mq9Error:
+            [outcome] = await outcomes_of(self._client, self._address, [letter.msg_id])
+            if outcome.stored:
+                raise
+            self._held.pop(letter.msg_id, None)
+            if not (_TASK in letter.headers and outcome.may_be_by_parent):
+                raise outcome.as_error() from None
         self._held.pop(letter.msg_id, None)
-        with suppress(NotFound):  # the retry has removed it
-            await self._client.delete(self._address, letter.msg_id)
+        await self.remove(letter.msg_id)
+
+    async def remove(self, msg_id: int) -> None:
+        """Delete a letter that has returned, unless the broker has done so."""
+        with suppress(NotFound):
+            await self._client.command(
+                "MSG.DELETE", self._address, str(msg_id), fields={"returned": True}
+            )
 
     async def _resume(self, origin: str, letter: Message) -> bool:
         """Retry the task of a dead letter. Returns False if the letter must start a new task.
@@ -139,9 +173,6 @@ class Redrive:
                 "TASK.RETRY", origin, task, fields={}, msg_id=self._client.next_id()
             )
         except Mq9Error as failure:
-            has_moved_on = failure.code in ("TASK_CHANGED", "TASK_ENDED")
-            if has_moved_on and not await self.exists(letter.msg_id):
-                return True  # its parent, or another user, has just resumed it
             is_cleanup = header(letter.headers, "mq9-cleanup") is not None
             if failure.code not in _NOT_RESUMABLE or is_cleanup:
                 raise
@@ -153,10 +184,6 @@ class Redrive:
             raise
         self._started_tasks.add(task)
         return True
-
-    async def exists(self, msg_id: int) -> bool:
-        """Return whether a letter is still in the dead-letter mailbox."""
-        return await message_with_id(self._client, self._address, msg_id) is not None
 
     async def _send(self, origin: str, letter: Message) -> None:
         """Acknowledge a letter and send its message, in one request."""
@@ -174,6 +201,7 @@ class Redrive:
             "fence": letter.fence,
             "sends": sends,
             "allow_new": self._allows_new,
+            "fallback_group": self._fallback_group,
         }
         reply = await self._client.command(
             "MSG.ACK", self._address, fields=ack, msg_id=self._client.next_id()
@@ -219,14 +247,6 @@ class Redrive:
         except Mq9Error:
             return None
         return [message_from(item) for item in found["messages"]]
-
-
-async def message_with_id(client: Client, address: str, msg_id: int) -> Message | None:
-    """Return one stored message, or None. The broker seeks to its id."""
-    if msg_id < 1:
-        return None
-    found = await client.query(address, from_id=msg_id, limit=1)
-    return found[0] if found and found[0].msg_id == msg_id else None
 
 
 def _is_replaced(name: str) -> bool:

@@ -10,6 +10,8 @@ from mq9.cli.common.arguments import duration, future_time
 from mq9.cli.common.bulk import Bulk
 from mq9.cli.common.command import MailboxSession, command
 from mq9.cli.common.parameters import argument, option
+from mq9.cli.mailboxes.letter_outcomes import outcomes_of
+from mq9.errors import NotFound
 
 app = click.Group()
 
@@ -72,5 +74,11 @@ async def delete(session: MailboxSession, address: Address, msg_id: Ids) -> None
     async with session.open(address) as client:
         for each in msg_id:
             with bulk.item(each):
-                await client.delete(address, each)
+                try:
+                    await client.delete(address, each)
+                except NotFound as failure:
+                    if failure.code != "MESSAGE_NOT_FOUND":
+                        raise
+                    [outcome] = await outcomes_of(client, address, [each])
+                    raise outcome.as_error() from None
     bulk.finish({"deleted": bulk.done})

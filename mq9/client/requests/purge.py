@@ -41,7 +41,11 @@ async def mailbox_report(client: CommandClient, mail_address: str) -> MailboxRep
 
 
 async def mailbox_purge(
-    client: CommandClient, mail_address: str, *what: str, user: str | None = None
+    client: CommandClient,
+    mail_address: str,
+    *what: str,
+    user: str | None = None,
+    until_id: int | None = None,
 ) -> dict[str, int]:
     """Remove what fills a mailbox, of all users or of one. Raises NotFound.
 
@@ -49,12 +53,15 @@ async def mailbox_purge(
 
     The kinds are "uploads" that no message uses and "empty_task_groups" (the default is both),
     "idle_task_groups" with the results of their tasks, finished "tasks", and "delayed" messages.
+    Of the stored "messages", those after `until_id` stay.
     """
     removed = dict.fromkeys(what or ("uploads", "empty_task_groups"), 0)
     for kind in removed:
         after = None
         while after != "":  # An empty cursor marks the last page.
-            fields = {"what": kind, "user": user, "after": after}
+            fields: dict[str, object] = {"what": kind, "user": user, "after": after}
+            if kind == "messages" and until_id is not None:
+                fields["until_id"] = until_id
             reply = await client.command("MAILBOX.PURGE", mail_address, fields=fields)
             removed[kind] += reply["removed"]
             after = reply["next"]

@@ -608,6 +608,8 @@ DEDUP_WINDOW_S_DEFAULT: Final = 600
 DEDUP_WINDOW_S_MIN: Final = 120
 #: the disk contains every message id until its window ends
 DEDUP_WINDOW_S_MAX: Final = 86_400
+#: who has removed a dead letter or a quarantined message; a colleague's list can be a day old
+LETTER_OUTCOME_KEEP_S: Final = 86_400
 # the header mq9-request-id gives access to a reply, so it must be too long to guess
 REQUEST_ID_BYTES_MIN: Final = 16
 # mailboxes with state in memory; the broker drops idle ones and loads them again on use

@@ -150,7 +150,7 @@ class DeadLetters:
             item = None if self._exchange is None else self._read(letter)
             copies = []
             if item is not None:
-                copies = await self._copies(item, letter.reason.value, declared, routes)
+                copies = await self._copies(item, letter, declared, routes)
             copies_by_letter.append(copies)
             count += len(copies)
             size_bytes += sum(len(each.payload) for each in copies)
@@ -175,7 +175,7 @@ class DeadLetters:
                 self._queue.discard(delivery, reason.value)
 
     async def _copies(
-        self, item: Fetched, reason: str, declared: Declared, routes: _Routes
+        self, item: Fetched, letter: _Letter, declared: Declared, routes: _Routes
     ) -> list[Transfer]:
         """Return a copy of a dead letter for each queue that gets it.
 
@@ -185,7 +185,7 @@ class DeadLetters:
         """
         mailboxes = self._partition.mailboxes
         mailbox = self._mailbox
-        message = item.message
+        message, reason = item.message, letter.reason.value
         now_s = self._partition.clock.real_ms() // 1000
         death = record_death(message.header, declared, reason, now_s)
         header = without(message.header, *_REPLACED)
@@ -202,8 +202,9 @@ class DeadLetters:
         ]
         if not mailboxes.stops.permits(MOVES, mailbox.address, "amqp", declared.author, needs):
             raise error("FORBIDDEN", reason="a grant for dead letters is missing")
+        way_back = self._partition.dead_letters.way_back(mailbox, letter.group, header)
         header = dead_letter_header(
-            header, mailbox.address, reason, item.deliveries, item.msg_id, death.lines
+            header, mailbox.address, reason, item.deliveries, item.msg_id, death.lines + way_back
         )
         link = mailboxes.large_objects.of_message(mailbox, item.msg_id)
 

@@ -1,0 +1,72 @@
+"""`mq9 dlq redrive` returns a letter to its group, and reports what others have done."""
+
+from __future__ import annotations
+
+import os
+import pty
+import subprocess
+import sys
+
+import pytest
+
+import mq9
+from mq9.cli.mailboxes.redrive import GROUP
+from mq9.protocol.address import own_letters_address
+from tests.cli.conftest import Cli
+from tests.support.server import ServerProcess
+
+pytestmark = pytest.mark.slow
+
+
+def test_letters_return_once_to_their_group(
+    cli: Cli, shared_server: ServerProcess, box: str
+) -> None:
+    place = own_letters_address(box)
+    with mq9.connect_sync(shared_server.url) as client:
+        for text in "abc":
+            client.send(box, text)
+        for group, outcome in (("audit", "done"), ("billing", "dead")):
+            client.fetch(box, group_name=group, deliver="earliest")
+            client.ack(box, group, [1, 2, 3], outcome=outcome)
+        # A redrive of 0.11 has ended between the acknowledgement and the deletion.
+        client.fetch(place, group_name=GROUP, deliver="earliest", num_msgs=1)
+        client.ack(place, GROUP, [1])
+        cli.ok("delete", place, "2")
+
+        assert cli.ok("dlq", "redrive", box, "--all").out == "2\n"
+        assert client.query(place) == client.fetch(box, group_name="audit") == []
+        assert [each.text for each in client.fetch(box, group_name="billing")] == ["c"]
+    late = cli("dlq", "redrive", box, "2")
+    assert "somebody has already deleted it, so this had no effect" in late.err
+    too_late = cli("delete", place, "3")
+    assert "somebody has already returned it, so this had no effect" in too_late.err
+    assert late.code == too_late.code != 0
+
+
+def test_purge_removes_the_messages_that_it_has_counted(
+    shared_server: ServerProcess, box: str
+) -> None:
+    terminal, other_end = pty.openpty()
+    command = [
+        sys.executable,
+        "-m",
+        "mq9.cli",
+        "mailbox",
+        "purge",
+        box,
+        "--server",
+        shared_server.url,
+    ]
+    with mq9.connect_sync(shared_server.url) as client, os.fdopen(terminal, "r+b", 0) as screen:
+        client.send(box, "counted")
+        with subprocess.Popen(
+            command, stdin=other_end, stdout=other_end, stderr=other_end
+        ) as process:
+            os.close(other_end)
+            shown = b""
+            while b"[y/N]" not in shown:
+                shown += screen.read(1000)
+            client.send(box, "later")
+            screen.write(b"y\n")
+        assert (process.returncode, b"Remove 1 messages" in shown) == (0, True)
+        assert [each.text for each in client.query(box)] == ["later"]
