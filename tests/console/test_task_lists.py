@@ -107,7 +107,7 @@ def test_report_says_that_a_colleague_acted_first(
     tab.wait_for("document.querySelector('dialog[open] h2').innerText === 'Cancel 2 tasks'")
     checked_command(boss, f"TASK.CANCEL.{BOX}.{first}", {})
     tab.run(confirm())
-    see_report(tab, "1 task canceled.", "1 not canceled: somebody else acted first")
+    see_report(tab, "1 task canceled.", "1 not canceled: somebody else acted first (boss)")
     assert states(boss)["canceled"] == 2
 
 

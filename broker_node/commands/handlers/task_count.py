@@ -38,8 +38,8 @@ _decoder: Final = msgspec.json.Decoder(TaskCountRequest)
 def handle(request: Request) -> None:
     """Reply: `{error, total, states, errors, paused?, examples?, partial?, next?}`.
 
-    It includes all earlier pages.
-    With `partial`, groups of errors were dropped, and the counts of the others are minimums.
+    It includes all earlier pages. With `partial`, groups of errors were dropped, and the counts of
+    the others are minimums.
     """
     body, mailbox = decode(_decoder, request.payload), request.mailbox()
     cursor = decode_cursor(body.after, _Cursor())

@@ -83,7 +83,9 @@ export async function confirmForAll(action, { addresses, filter, scope, refresh,
   ask(...dialogFor({ ...action, text, fields }, tasks, { filter, refresh }));
 }
 
-/** The arguments of `ask`. The action skips those of `tasks` that have stopped matching `filter`. */
+/**
+ * The arguments of `ask`. The action skips those of `tasks` that have stopped matching `filter`.
+ */
 export function dialogFor(action, tasks, { filter, refresh }) {
   const { verb, text, fields = [], participle } = action;
   const title = `${verb} ${plural(tasks.length, "task")}`;
@@ -156,12 +158,18 @@ async function changeAll(tasks, body, { headers, isWanted, onProgress }) {
   return outcome;
 }
 
+/** This very action may have canceled or deleted a subtask, together with its parent. */
+function otherCause(state) {
+  const example = ["canceled", "deleted"].includes(state) ? ", such as with its parent" : "";
+  return `the task has changed${example}: it is ${state}`;
+}
+
 /** Returns how many tasks the reply accounts for. */
 function addReply(outcome, { done, failed, failures, skipped, acted_first: names }) {
-  const who = names.length ? ` (${names.join(", ")})` : "";
+  const colleague = `somebody else acted first${names.length ? ` (${names.join(", ")})` : ""}`;
   outcome.done += done;
   for (const [state, number] of Object.entries(skipped))
-    outcome.fail(`somebody else acted first${who}, or the task has changed: it is ${state}`, number);
+    outcome.fail(`${colleague}, or ${otherCause(state)}`, number);
   for (const each of failures) outcome.fail(each.error);
   if (failed > failures.length)
     outcome.fail("further errors are not listed", failed - failures.length);

@@ -1,10 +1,9 @@
-// The filters of a task list: their form, what they mean for the broker, and the line that names them.
+// The filters of a task list: their form, their meaning, and the line that names them.
 // All of them are in the URL, and each link changes only the one that it is about.
-import { ASKING, ENDED } from "./states.js";
+import { ASKING, ENDED, OPEN } from "./states.js";
 import { timeText, ZONE } from "./time.js";
 import { choice, h, link, linkTo, set } from "./ui.js";
 
-const OPEN = ["submitted", "working", ...ASKING];
 // For each tab: the text of its link, the states of its tasks, and the text if it is empty.
 const TABS = {
   __proto__: null,
@@ -13,7 +12,7 @@ const TABS = {
   open: ["Open", OPEN, "No open tasks."],
   all: ["All", [...OPEN, ...ENDED], "No tasks."],
 };
-// The fields of the search: the name for people, the type of the input, and an addition to its label.
+// The fields of the search: the label, the type of the input, and an addition to the label.
 const FIELDS = {
   __proto__: null,
   id: ["msg_id or task id", "search"],
@@ -69,7 +68,9 @@ export class Filters {
     };
   }
 
-  /** The parts of a link to this list with another tab, or other values. An empty value is removed. */
+  /**
+   * The parts of a link to this list with another tab, or other values. An empty value is removed.
+   */
   parts(changes = {}, tab = this.#tab) {
     const values = Object.entries({ ...this.#values, ...changes }).filter(([, value]) => value);
     return ["tasks", this.address, tab, new URLSearchParams(values)];

@@ -13,7 +13,10 @@ export async function forEach(items, action) {
   return results;
 }
 
-/** Counts for how many things an action has worked. A failure does not stop the action for the others. */
+/**
+ * Counts for how many things an action has worked. A failure does not stop the action for the
+ * others.
+ */
 export class Outcome {
   done = 0;
   failures = new Map(); // by its text: how often
@@ -36,11 +39,14 @@ export class Outcome {
     const failures = [...this.failures].sort(([, one], [, other]) => other - one);
     const others = failures.splice(REASONS_SHOWN).reduce((all, [, times]) => all + times, 0);
     if (others) failures.push(["other reasons", others]);
-    const reasons = failures.map(([reason, times]) => `${count(times)} not ${participle}: ${reason}`);
+    const reasons = failures.map(([why, times]) => `${count(times)} not ${participle}: ${why}`);
     return [`${plural(this.done, noun)} ${participle}.`, ...reasons].join("\n");
   }
 
-  /** Tell the result: report("task", "answered"). Throws an error with the reasons if something has failed. */
+  /**
+   * Tell the result: report("task", "answered"). Throws an error with the reasons if something has
+   * failed.
+   */
   report(noun, participle) {
     const text = this.text(noun, participle);
     if (this.failures.size) throw new Error(text);
@@ -48,7 +54,9 @@ export class Outcome {
   }
 }
 
-/** Each drawing of a page has its own. The check boxes that count are those that stand in the page. */
+/**
+ * Each drawing of a page has its own. The check boxes that count are those that stand in the page.
+ */
 export class Selection {
   #boxes = new Map(); // the item of each check box
   #buttons = []; // each with the function that says for which items it is
@@ -78,16 +86,23 @@ export class Selection {
     return [...this.#boxes].filter(([box]) => onPage(box).checked).map(([, item]) => item);
   }
 
-  /** A button for the selected items that are `suitable`. `dialog(items)` returns the arguments of `ask`. */
+  /**
+   * A button for the selected items that are `suitable`. `dialog(items)` returns the arguments of
+   * `ask`.
+   */
   action(text, dialog, { kind = "", suitable = () => true } = {}) {
     if (![...this.#boxes.values()].some(suitable)) return;
     const open = () => {
-      const [title, explanation, fields, verb, run, ...rest] = dialog(this.#items.filter(suitable));
+      const items = this.#items.filter(suitable);
+      const [title, explanation, fields, verb, run, ...rest] = dialog(items);
+      // A draft of what the person types belongs to exactly these items.
+      const target = [location.hash, items.map((each) => each.msg_id ?? each.task)];
+      const ownFields = fields.map((each) => ({ target, ...each }));
       const runAndClear = async (values) => {
         await run(values);
         this.#check(false);
       };
-      ask(title, explanation, fields, verb, runAndClear, ...rest);
+      ask(title, explanation, ownFields, verb, runAndClear, ...rest);
     };
     this.#buttons.push([set(button(text, open, kind), { disabled: true }), suitable]);
   }

@@ -146,7 +146,9 @@ export async function tasks(context) {
   ];
 }
 
-/** The tasks, a hint if some are missing, and the `filter` and the `mailbox` that have found them. */
+/**
+ * The tasks, a hint if some are missing, and the `filter` and the `mailbox` that have found them.
+ */
 async function findTasks(filters, limit, state) {
   const { address, agent, forBroker: filter } = filters;
   const find = async (mailbox, wanted) => {
@@ -184,7 +186,9 @@ const folded = (text = "") => text.normalize().toUpperCase().toLowerCase();
 const isOfAgent = (mailbox, part) =>
   [mailbox.agent, mailbox.mail_address].some((name) => folded(name).includes(folded(part)));
 
-/** The address for an address or an agent's name; null if the other filters exclude that mailbox. */
+/**
+ * The address for an address or an agent's name; null if the other filters exclude that mailbox.
+ */
 async function mailboxCalled(name, { address, agent }) {
   if (address) {
     const names = [address.split("~")[0], await nameOf(address)].map(folded);
@@ -223,7 +227,9 @@ async function latest(address, request, limit, state) {
   return [lists.flat(), hint];
 }
 
-/** The addresses of the mailboxes that have tasks in these states, and a hint if some are missing. */
+/**
+ * The addresses of the mailboxes that have tasks in these states, and a hint if some are missing.
+ */
 async function mailboxesWith(states, { questions, failed, stuck }, agent = "") {
   const all = await findMailboxes({ task_state: states }, MAILBOXES_MAX);
   const isCut =

@@ -360,7 +360,7 @@ def _note_skipped(results: list[CountedResult], participle: str) -> None:
         names = ", ".join(sorted({name for each in results for name in each.acted_first}))
         output.note(
             f"{_tasks_text(skipped)} not {participle}: somebody else acted first"
-            f"{names and f' ({names})'}, or the task has changed since it was counted"
+            f"{names and f' ({names})'}, or the task has changed, such as with its parent"
         )
 
 
