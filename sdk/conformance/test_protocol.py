@@ -58,6 +58,7 @@ WITHOUT_VECTOR = {
 # With `seal_for`, the request is random: see test_sealed.py.
 # `plain` changes no request: see test_sealed_subtasks.py.
 # In the other clients, only `work` sends `worker`, `version` and `traceback`: see test_first_steps.py.
+# The same holds for `raised`: see test_error_texts.py.
 # `on_progress` is a function: see test_task_search.py.
 WITHOUT_OPTION = {
     "on_progress",
@@ -70,6 +71,7 @@ WITHOUT_OPTION = {
     "worker",
     "version",
     "traceback",
+    "raised",
 }
 # Only the Python client filters by the prefix of a task id and by fair key.
 PYTHON_FILTERS = {

@@ -198,7 +198,8 @@ func (c *durableCall) outcome() (value rowValue, err error) {
 		}
 		return value, err
 	}
-	if c.err = value.failure(); value.Exception != nil {
+	// The broker has redacted the reason of a child. Only `exception` has the origin of another one.
+	if c.err = value.failure(c.Kind != kindResult); value.Exception != nil {
 		c.err = r.task.noted(value.Exception.restore(c.pauseForType))
 	} else if c.err == nil && c.prepare != nil { // only a sealed child has its reason
 		c.err = c.prepare(value)
@@ -264,7 +265,7 @@ func (c *durableCall) onReacted() {
 // doesNotFit is for a value that the program cannot decode. A recorded one pauses the task.
 func (c *durableCall) doesNotFit(err error) error {
 	if c == nil || c.isExecuted {
-		return taskFailed("%v", err)
+		return raisedFailure("%v", err)
 	}
 	return c.haltForType(err)
 }

@@ -123,11 +123,13 @@ func (t *RunningTask) cleanUp(function WorkFunc) error {
 	t.sends = nil
 	t.mu.Unlock()
 	var problems []string
+	var isRaised bool
 	ctx := t.functionContext()
 	for _, plan := range slices.Backward(plans) {
 		_, err := t.runStep(ctx, plan)
 		if failed := (*TaskFailed)(nil); errors.As(err, &failed) {
 			problems = append(problems, plan.name+": "+failed.Reason)
+			isRaised = isRaised || failed.isRaised()
 		} else if err != nil {
 			return err
 		}
@@ -142,7 +144,8 @@ func (t *RunningTask) cleanUp(function WorkFunc) error {
 		)
 	}
 	if len(problems) > 0 {
-		return taskFailed("the clean-up is not complete: %s", strings.Join(problems, "; "))
+		failed := taskFailed("the clean-up is not complete: %s", strings.Join(problems, "; "))
+		return failed.raisedIf(isRaised)
 	}
 	return nil
 }

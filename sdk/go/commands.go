@@ -797,6 +797,7 @@ type AckOptions struct {
 	// At replaces Delay by the time of the next delivery.
 	At time.Time
 
+	raised    *bool // whether the Reason of a release has the text of an error
 	traceback string
 }
 
@@ -828,9 +829,14 @@ func (c *commands) sendAck(
 	msgIDs []int64,
 	options AckOptions,
 ) error {
+	var raised any
+	if options.raised != nil {
+		raised = *options.raised
+	}
 	body := fields{
 		"group_name": groupName,
 		"traceback":  optional(options.traceback),
+		"raised":     raised,
 		"reason":     optional(shortReason(options.Reason)),
 		"delay":      inSeconds(options.Delay),
 		"at":         unixSeconds(options.At),

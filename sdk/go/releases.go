@@ -82,6 +82,11 @@ func (r *taskRun) describe(m *mismatch) *ReplayDifference {
 	return d
 }
 
+// hasErrorText reports whether the detail is the text of an error.
+func (m *mismatch) hasErrorText() bool {
+	return m.detail != "" && (m.code == mismatchRaised || m.code == mismatchType)
+}
+
 // actualCall returns a text like: step "pay" at shop.go:12, which differs in `input.Token`
 func (m *mismatch) actualCall() string {
 	text := fmt.Sprintf("%s %q", m.actual.Kind, m.actual.Name)
@@ -173,7 +178,7 @@ func (t *RunningTask) interrupt(ctx context.Context) (isInterrupted bool, err er
 	})
 	if reply, err := t.sendUpdate(
 		ctx,
-		fields{"pause": pause},
+		fields{"pause": pause, "raised": t.quotesError(reason.Reason)},
 		map[string]string{},
 	); err != nil ||
 		reply.Journal < journalFormat {

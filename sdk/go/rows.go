@@ -120,11 +120,11 @@ func failureValue(failure *TaskFailed) rowValue {
 }
 
 // failure is the inverse of failureValue. It returns nil for other values.
-func (v rowValue) failure() error {
+func (v rowValue) failure(isRaised bool) error {
 	if v.Reason == nil {
 		return nil
 	}
-	return &TaskFailed{Reason: *v.Reason, State: v.State}
+	return (&TaskFailed{Reason: *v.Reason, State: v.State}).raisedIf(isRaised)
 }
 
 // unnamedQuestion returns the call for a question without a name. Equal questions get their answers in order, so it has no count.

@@ -369,11 +369,35 @@ func (r *taskRun) onFailed(err error) error {
 	for _, call := range failed {
 		if call.Kind == kindStep && errors.Is(err, call.err) {
 			advice := "the function has continued after this error, so the step cannot run again. Give it Attempts to retry it first"
-			// the advice must fit, because the broker recognizes the error by it
-			return errors.Join(err, taskFailed("%.200v: %s", err, advice))
+			// the advice must fit into a reason
+			return errors.Join(err, raisedFailure("%.200v: %s", err, advice))
 		}
 	}
 	return err
+}
+
+// quotesError reports whether a reason has the text of a failed call, with which a RetryLater names
+// that call, or that of the error for which the task pauses.
+func (t *RunningTask) quotesError(reason string) bool {
+	run := t.run.Load()
+	if run == nil {
+		return false
+	}
+	var failures []error
+	run.locked(func() {
+		for _, call := range run.failed {
+			failures = append(failures, orDefault(call.causedBy, call.err))
+		}
+		if paused := run.machine.paused; paused != nil && paused.hasErrorText() {
+			failures = append(failures, errors.New(paused.detail))
+		}
+	})
+	return slices.ContainsFunc(failures, func(err error) bool {
+		var failed *TaskFailed
+		isDeliberate := isRetryLater(err) || errors.As(err, &failed) && !failed.isRaised()
+		text := errorText(err)
+		return !isDeliberate && text != "" && strings.Contains(reason, text)
+	})
 }
 
 // namedCauses returns the causes that a RetryLater names. It does not name an error whose text is

@@ -423,17 +423,14 @@ func (t *RunningTask) complete(ctx context.Context, result any) (bool, error) {
 	if err == nil || isLost || ctx.Err() != nil {
 		return true, err
 	}
-	text := "Error: " + err.Error() // for example of a file that cannot be read
+	text := err.Error() // for example of a file that cannot be read
 	if failure := (*Error)(nil); errors.As(err, &failure) {
 		text = failure.Text
 	}
 	if withCode(err, "PAYLOAD_TOO_LARGE") != nil && sends != nil {
 		text += "; the setting max_payload of the broker is the limit for the messages of Send"
 	}
-	return true, &TaskFailed{
-		Reason: "the function has ended, but its result cannot be stored: " + text,
-		State:  "failed",
-	}
+	return true, raisedFailure("the function has ended, but its result cannot be stored: %s", text)
 }
 
 // fail reports that another attempt would fail too.
@@ -442,13 +439,14 @@ func (t *RunningTask) fail(ctx context.Context, failure *TaskFailed, traceback s
 	if !slices.Contains([]string{"failed", "rejected", "canceled"}, state) {
 		state = "failed"
 	}
-	end := func(reason string, result any) error {
+	end := func(reason string, result any, isRaised bool) error {
 		if t.ID == "" {
 			return t.acknowledge(ctx, AckOptions{Outcome: "dead", Reason: reason})
 		}
 		body := fields{
 			"state":     state,
 			"reason":    optional(shortReason(reason)),
+			"raised":    isRaised,
 			"result":    result,
 			"traceback": optional(traceback),
 		}
@@ -458,10 +456,10 @@ func (t *RunningTask) fail(ctx context.Context, failure *TaskFailed, traceback s
 	if t.seal != nil { // only the caller can open a result
 		reason, result = "TaskFailed", shortReason(failure.Reason)
 	}
-	err := end(reason, result)
+	err := end(reason, result, failure.isRaised())
 	if violation := withCode(err, "POLICY_VIOLATION"); violation != nil {
 		traceback = "" // it contains the reason
-		return end(violation.Text, nil)
+		return end(violation.Text, nil, false)
 	}
 	return err
 }

@@ -41,11 +41,11 @@ func (s *runningStep) endAfterPanic(last *row) error {
 		return s.run.abort(err)
 	}
 	if s.wasRecovered() { // A replay must take the same path.
-		panic(fmt.Sprint(value.failure()))
+		panic(fmt.Sprint(value.failure(true)))
 	}
 	added := s.call.newRow(kindFailure, value)
 	added.Ref, added.Error = lastTry, last.Error
-	return s.call.endWithError(value.failure(), added, rowExtras{})
+	return s.call.endWithError(value.failure(true), added, rowExtras{})
 }
 
 // wasRecovered reports whether the function has made further calls after the panic of this step.

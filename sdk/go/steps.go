@@ -171,7 +171,7 @@ func (p *stepPlan) finalFailure(err error, number int) *TaskFailed {
 	if p.Attempts == 0 || number < p.Attempts {
 		return nil
 	}
-	return taskFailed("the step %s has failed in try %d: %v", p.name, number, err).withCause(err)
+	return raisedFailure("the step %s has failed in try %d: %v", p.name, number, err).withCause(err)
 }
 
 // stepScope is the try of a step in which code runs.

@@ -75,6 +75,9 @@ type storedError struct {
 	Timeout *bool                      `json:"timeout,omitempty"`     // of a net.Error
 	Program string                     `json:"program,omitempty"`     // see programDigest
 	HasMore bool                       `json:"has_methods,omitempty"` // beside those that a stand-in has
+
+	// IsDeliberate marks a *TaskFailed whose reason has no text of an error. Release 0.11 omits it.
+	IsDeliberate bool `json:"deliberate,omitempty"`
 }
 
 func storeError(err error) *storedError { return storeErrorTree(err, Ptr(errorsMax)) }
@@ -85,6 +88,9 @@ func storeErrorTree(err error, errorsLeft *int) *storedError {
 		Type:    typeName(reflect.TypeOf(err)),
 		Message: errorText(err),
 		Fields:  map[string]json.RawMessage{},
+	}
+	if failed, isFailure := err.(*TaskFailed); isFailure {
+		stored.IsDeliberate = !failed.isRaised()
 	}
 	if isOfProgram(stored.Type) {
 		stored.Program = programDigest()
@@ -287,10 +293,14 @@ func (e *replayedError) build(kind reflect.Type) reflect.Value {
 			) // a part that JSON cannot restore stays zero
 		}
 	}
-	if failed, isFailure := value.Interface().(*TaskFailed); isFailure && len(e.causes) > 0 {
-		return reflect.ValueOf(failed.withCause(e.causes[0]))
+	failed, isFailure := value.Interface().(*TaskFailed)
+	if !isFailure {
+		return value
 	}
-	return value
+	if len(e.causes) > 0 {
+		failed = failed.withCause(e.causes[0])
+	}
+	return reflect.ValueOf(failed.raisedIf(!e.IsDeliberate))
 }
 
 // replayedNetError is a net.Error.

@@ -121,7 +121,7 @@ func failureOfChild(mailAddress string, err error) error {
 			recipientName(mailAddress),
 			failed.State,
 			failed.Reason,
-		)
+		).raisedIf(failed.isRaised())
 	}
 	return err
 }

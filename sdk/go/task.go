@@ -106,6 +106,7 @@ type wireTask struct {
 	DeadlineMs   int64           `json:"deadline_ms"`
 	DueMs        int64           `json:"due_ms"`
 	Reason       string          `json:"reason"`
+	Raised       bool            `json:"raised"`
 	Session      string          `json:"session"`
 	Result       json.RawMessage `json:"result"`
 	ResultObject bool            `json:"result_object"`
@@ -382,7 +383,9 @@ func (t *Task) resultNow(ctx context.Context) (*TaskStatus, error) {
 func (t *Task) outcome(reply *wireTask) (*TaskStatus, error) {
 	status, err := t.status(reply)
 	if err == nil && status.State != "completed" {
-		return status, &TaskFailed{status.Reason, status.State}
+		// The broker cannot redact the reason of a sealed task.
+		failed := &TaskFailed{status.Reason, status.State}
+		return status, failed.raisedIf(reply.Raised || t.seal != nil)
 	}
 	return status, err
 }

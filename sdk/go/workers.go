@@ -296,6 +296,7 @@ func releaseOptions(task *RunningTask, err error) (AckOptions, bool) {
 	if task.seal != nil {
 		options.Reason = publicText(task, err)
 	}
+	options.raised = Ptr(task.quotesError(options.Reason))
 	return task.withinTimeouts(options, returned), true
 }
 

@@ -218,7 +218,7 @@ def _add_journal_fields(request: Request, body: TaskUpdateRequest, update: TaskU
     if body.pause is not None:
         if update.state or update.wait:
             raise error("INVALID_REQUEST", reason="pause excludes state and wait")
-        update.pause = _parse_pause(request, body.pause)
+        update.pause = _parse_pause(request, body.pause, is_raised=body.raised)
         update.reason = _reason_for(update.pause)
 
 
@@ -226,7 +226,7 @@ def _reason_for(pause: Pause) -> str:
     return f"paused: {short_reason(pause.reason)}"
 
 
-def _parse_pause(request: Request, given: PauseRequest) -> Pause:
+def _parse_pause(request: Request, given: PauseRequest, *, is_raised: bool | None) -> Pause:
     call = given.call or ""
     if not call.isascii() or len(call) > PAUSE_CALL_CHARS_MAX:
         raise error(
@@ -239,7 +239,7 @@ def _parse_pause(request: Request, given: PauseRequest) -> Pause:
     )
     # During a rolling upgrade, the task pauses without the token, as on an earlier broker.
     can_store_call = request.partition.feature_level >= REPAIRS
-    return Pause(reason, expected, actual, call if can_store_call else "")
+    return Pause(reason, expected, actual, call if can_store_call else "", is_raised)
 
 
 def _screen(screening: TaskScreening, update: TaskUpdate) -> None:
@@ -292,7 +292,7 @@ def _parse_update(request: Request, body: TaskUpdateRequest, mailbox: Mailbox) -
         if_generation=-1 if body.if_generation is None else body.if_generation,
         state=_STATES[body.state] if body.state else None,
         reason=short_reason(body.reason) if body.reason else "",
-        is_raised=bool(body.raised),
+        is_raised=body.raised,
         event=event,
         result=bytes(body.result),
         snapshot=bytes(body.snapshot),

@@ -38,6 +38,7 @@ from broker_node.mailbox.reading.declines import KEY_REASONS, note_decline, wait
 from broker_node.mailbox.reading.fetcher import Fetcher
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reading.leases import FAILURES_PER_SLICE
+from broker_node.mailbox.reading.release import Release
 from broker_node.mailbox.reading.replaced import end_replaced, is_replaced
 from broker_node.mailbox.reading.taker import MAX_DELIVER
 from broker_node.mailbox.reading.waiting import withhold
@@ -83,6 +84,7 @@ class Ack(NamedTuple):
     owner: ConnectionId = 0  # For `working`: the connection that continues the lease.
     lease_ms: int = 0  # For `working`: the new duration of the lease.
     is_nack: bool = False  # There is no pause, unless the message or the mailbox defines one.
+    is_raised: bool | None = None  # For `release`: see `Release`.
 
 
 @holds(for_requests="_uncommitted")
@@ -440,8 +442,8 @@ class AckProcessor:
         """Tell the partition about the returned messages that have a row."""
         stored = [each for each in deliveries if each.msg_id in group.stored]
         # A release is no failed attempt, so the rows do not contain its reason.
-        is_released = ack.outcome is Outcome.RELEASE
-        self.fetcher.leases.on_returned(mailbox, group, stored, ack.reason if is_released else None)
+        release = Release(ack.reason, ack.is_raised) if ack.outcome is Outcome.RELEASE else None
+        self.fetcher.leases.on_returned(mailbox, group, stored, release)
 
     def _store_return(
         self, mailbox: Mailbox, group: Group, delivery: Delivery, ack: Ack, delay_s: float

@@ -82,6 +82,7 @@ from broker_node.mailbox.reading.attempts import (
 from broker_node.mailbox.reading.fair_index import has_keys_after
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reading.key_rotation import reach_stored
+from broker_node.mailbox.reading.release import Release
 from broker_node.mailbox.reading.repeated_fetches import (
     RepeatedFetches,
     is_same_client,
@@ -160,11 +161,15 @@ class LeaseEvents(Protocol):
     """What the leases report to their partition."""
 
     def on_returned(
-        self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], reason: str | None = None
+        self,
+        mailbox: Mailbox,
+        group: Group,
+        deliveries: list[Delivery],
+        release: Release | None = None,
     ) -> None:
         """No worker has these messages any more. All of them have a DELIVERY row.
 
-        Without `reason`, the reason of the latest failed attempt applies.
+        Without `release`, the reason of the latest failed attempt applies.
         """
 
     def on_resumed(self, mailbox: Mailbox, group: Group, delivery: Delivery) -> None:
@@ -720,11 +725,15 @@ class Leases:
             mailbox.backend.commit.then(ignore_result)
 
     def on_returned(
-        self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], reason: str | None = None
+        self,
+        mailbox: Mailbox,
+        group: Group,
+        deliveries: list[Delivery],
+        release: Release | None = None,
     ) -> None:
         """Report returned messages to the partition, except those that were replaced."""
         remaining = end_replaced(mailbox, self._groups, group, deliveries)
-        self._events.on_returned(mailbox, group, remaining, reason)
+        self._events.on_returned(mailbox, group, remaining, release)
 
     # --- Returning messages for later -------------------------------------------------------------
 

@@ -63,6 +63,7 @@ class Pause(msgspec.Struct, array_like=True, frozen=True):
     expected: str  # The call in the journal.
     actual: str  # The call that the function has made.
     call: str = ""  # The worker's token for a decision (decisions.py); empty if none is possible.
+    is_raised: bool | None = None  # redaction.py; None if the worker has not said it.
 
 
 def parse_nodes(names: list[str], what: str) -> list[int]:

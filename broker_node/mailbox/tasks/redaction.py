@@ -3,9 +3,9 @@
 The text of an exception can contain anything, such as a URL with a key. So outsiders get only its
 class. The stored text stays whole. docs/design/tasks.md#error-texts has the reasons.
 
-A reason is either *raised*, if a worker has reported it for a failed attempt or step, or *chosen*
-by a function or the broker. A chosen reason stays whole, unless a client has wrapped an exception
-in it: its fixed words show that, or the name of a class that ends with `Error` or `Exception`.
+A reason is *raised* if it contains the text of an exception. Its worker says so, and the event
+stores it. A raised reason shrinks to its class, and any other one stays whole. Only a reason
+without that fact is judged by its words (fixed_texts.py).
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from broker_node.mailbox.reading.attempts import OVERDUE
 from broker_node.mailbox.reading.declines import KEY_REASONS
 from broker_node.mailbox.reading.leases import DISCONNECTED, EXPIRED
 from broker_node.mailbox.state.task_record import TaskEvent, TaskRecord
+from broker_node.mailbox.tasks.fixed_texts import lead_in, quotes_subtask, wraps_exception
 from mq9.common.files.json_depth import shallow
 from mq9.errors import error
 from mq9.protocol.task_states import TaskState
@@ -42,46 +43,32 @@ _TEXT_FOLLOWS: Final = r"(?=: |:\n| \[\w+\]: )"  # Node.js puts a code between c
 _raised_class: Final = re.compile(
     rf"{_PACKAGE}(?:{_WITH_SUFFIX}|{_OF_WORDS}|{_OF_ONE_WORD})(?:{_TEXT_FOLLOWS}|\Z)", re.ASCII
 ).match
-# Workers of release 0.11 report a final exception as `Class: text`, without saying that it is one.
-# Other words with a colon, as in "PayPal: declined" or "Error: no stock", are the function's own.
-_wrapped_class: Final = re.compile(
-    rf"\b[A-Z]\w{{0,63}}(?:Error|Exception){_TEXT_FOLLOWS}", re.ASCII
-).search
-# With these words, the six clients end or pause a task for an exception. It follows the first
-# ones, and precedes the second ones.
-_words_before: Final = re.compile(
-    r"the step .{1,512}? has failed in try \d+: "
-    r"|the function fails before the end of its journal: "
-    r"|a recorded value does not fit its type: "
-    r"|its result cannot be stored: (?=[A-Z]\w*: )"
-).search
-_words_after: Final = re.compile(
-    r"; the function has reacted to this error"
-    r"|: the function has continued after this error"
-    r"|; each attempt makes new calls"
-).search
 
 _objects: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
 
-def redacted(reason: str, *, is_raised: bool) -> str:
-    """Return a reason without the text of an exception."""
-    if not reason:
-        return ""
-    is_own = reason in _OWN_REASONS or reason.startswith(_OWN_BEGINNINGS)
-    if is_raised and not is_own:
-        return _class_in(reason)
-    if advice := _words_after(reason):
-        return _class_in(reason[: advice.start()])
-    step, wrapped = _words_before(reason), _wrapped_class(reason)
-    if step and not (wrapped and wrapped.end() < step.end()):
-        return reason[: step.end()] + _class_in(reason[step.end() :])
-    return reason[: wrapped.end()] if wrapped else reason
-
-
-def _class_in(exception: str) -> str:
+def redacted(reason: str, *, is_raised: bool | None) -> str:
+    """Return a reason without the text of an exception. `is_raised` is None if nobody has said."""
+    if is_raised is None:
+        is_raised = wraps_exception(reason)
+    if not is_raised or not reason:
+        return reason
+    words = lead_in(reason)
+    exception = reason.removeprefix(words)
+    if exception in _OWN_REASONS or exception.startswith(_OWN_BEGINNINGS):
+        return reason
     found = _raised_class(exception)
-    return found[0] if found else NO_CLASS
+    return words + (found[0] if found else NO_CLASS)
+
+
+def is_reported_as_raised(reason: str, record: TaskRecord, *, stated: bool | None) -> bool:
+    """Return the fact to store for a worker's reason. `stated` is `raised` of its request."""
+    if not reason:
+        return False
+    # The journal has the whole error of the child, and no worker can see that in a replay.
+    if record.has_unmarked_events and quotes_subtask(reason):
+        return True
+    return wraps_exception(reason) if stated is None else stated
 
 
 def redacted_tool_result(part: msgspec.Raw) -> msgspec.Raw:
@@ -99,12 +86,17 @@ def redacted_tool_result(part: msgspec.Raw) -> msgspec.Raw:
 def has_raised_reason(record: TaskRecord) -> bool:
     """Whether the present reason of a task is a raised one."""
     if record.is_reason_raised is None:
-        return _may_be_raised(record.state, record)
+        return _may_be_raised(record.state, record) or is_raised_by_words(record.reason)
     return record.is_reason_raised
 
 
+def is_raised_by_words(reason: str) -> bool:
+    """Judge the words of a reason that release 0.11 or an earlier one has stored."""
+    return wraps_exception(reason) or quotes_subtask(reason)
+
+
 def _may_be_raised(state: TaskState, record: TaskRecord) -> bool:
-    """Judge a reason that release 0.11 or an earlier one has stored without its origin."""
+    """Whether a reason that release 0.11 has stored can be the error of a failed attempt."""
     if state is TaskState.FAILED:
         return bool(record.failed_attempts) or record.letter is not None
     return state is TaskState.SUBMITTED and record.attempt > 0
@@ -116,6 +108,7 @@ def redacted_record(record: TaskRecord) -> TaskRecord:
         return record
     shown = copy(record)
     shown.reason = redacted(record.reason, is_raised=has_raised_reason(record))
+    shown.is_reason_raised = False
     return shown
 
 
@@ -125,5 +118,6 @@ def redacted_event(event: TaskEvent, record: TaskRecord) -> TaskEvent:
         return event
     is_raised = event.is_raised
     if is_raised is None:
-        is_raised = not event.msg_id and _may_be_raised(event.state, record)
+        may_be_of_attempt = not event.msg_id and _may_be_raised(event.state, record)
+        is_raised = may_be_of_attempt or is_raised_by_words(event.reason)
     return replace(event, reason=redacted(event.reason, is_raised=is_raised))

@@ -298,7 +298,8 @@ def shown_steps(rows: list[bytes], clock: Clock, *, has_values: bool, has_errors
             step.key, step.place, step.ref, step.value = "", None, None, _NO_VALUE
             step.order = _NO_VALUE
         if not has_errors:
-            step.error = redacted(step.error, is_raised=step.kind not in _KINDS_WITH_CHOSEN_ERROR)
+            is_raised = None if step.kind in _KINDS_WITH_CHOSEN_ERROR else True
+            step.error = redacted(step.error, is_raised=is_raised)
     return _encode(steps)
 
 

@@ -20,7 +20,7 @@ class TaskUpdate(msgspec.Struct):
     if_generation: int = -1
     state: TaskState | None = None
     reason: str = ""
-    is_raised: bool = False  # The reason is an exception (redaction.py).
+    is_raised: bool | None = None  # redaction.py; None if the request does not say it.
     event: bytes = b""  # This field and the next two contain JSON.
     result: bytes = b""
     snapshot: bytes = b""

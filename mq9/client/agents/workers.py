@@ -50,6 +50,7 @@ from mq9.client.durable.running_task import RunningTask
 from mq9.client.replay.stored_errors import chain_of
 from mq9.client.requests.commands import CommandClient
 from mq9.client.runs.task_link import TaskLink, WorkerState
+from mq9.client.tasks.status import task_failure
 from mq9.client.tasks.task import RetryLater, TaskFailed
 from mq9.errors import DeliveryLost, Mq9Error
 from mq9.protocol.address import public_address
@@ -408,7 +409,6 @@ class Workers:
         """Report an exception of the function, as the table at the top of this module says."""
         address, name = self._consumer.mail_address, type(failure).__name__
         code = failure.code if isinstance(failure, Mq9Error) else ""
-        is_foreign = not isinstance(failure, Mq9Error)  # Its text can contain anything.
         if _is_final(task, failure) and not isinstance(failure, TaskFailed):
             failure = _as_task_failure(failure)
         cause = task.link.missing_key or failure
@@ -422,6 +422,7 @@ class Workers:
                 await self._consumer.nack(message, outcome="dead", reason=f"{code}: {failure}")
             elif isinstance(failure, RetryLater):
                 reason = name if message.sender else failure.reason
+                is_raised = failure.has_exception_text
                 failure = _within_timeouts(task, failure)
                 log.info(
                     "message %d of %s waits for %g s: %s",
@@ -432,7 +433,12 @@ class Workers:
                 )
                 delay_s = failure.delay_s if failure.at is None else None
                 await self._consumer.nack(
-                    message, delay_s=delay_s, at=failure.at, reason=reason, outcome="release"
+                    message,
+                    delay_s=delay_s,
+                    at=failure.at,
+                    reason=reason,
+                    outcome="release",
+                    raised=is_raised,
                 )
             else:
                 log_failure(message, address, failure)
@@ -440,7 +446,7 @@ class Workers:
                 if task.id and not message.sender:  # Only a sealed message has a sender.
                     trace = _traceback(failure, self._client.objects.payload_max)
                 if isinstance(failure, TaskFailed):
-                    await task.fail(failure, trace, is_raised=is_foreign)
+                    await task.fail(failure, trace)
                     self._consumer.on_reported(message)
                 else:
                     reason = name if message.sender else describe(failure)
@@ -494,7 +500,8 @@ def _within_timeouts(task: RunningTask, deferral: RetryLater) -> RetryLater:
 def _as_task_failure(failure: Exception) -> TaskFailed:
     if isinstance(failure, Mq9Error):
         return TaskFailed(failure)
-    return TaskFailed(describe(failure)).with_traceback(failure.__traceback__)
+    final = task_failure(describe(failure), is_deliberate=False)
+    return final.with_traceback(failure.__traceback__)
 
 
 def _deciding(task: RunningTask, group: ExceptionGroup[Exception]) -> Exception:

@@ -941,12 +941,13 @@ class Consumer:
         outcome: str = "retry",
         at: Moment | None = None,
         traceback: str | None = None,
+        raised: bool | None = None,
     ) -> None:
         """Return one message to the group.
 
         The broker delivers it again after `delay_s` seconds, `at` a time, or after a pause that
         grows with each delivery. With the outcome `release`, the delivery does not count as an
-        attempt.
+        attempt, and `raised` says whether `reason` has the text of an exception.
         """
         fence = self._end_attempt(message, self._inflight.on_returned)
         self._on_capacity()
@@ -960,6 +961,7 @@ class Consumer:
             at=at,
             reason=reason,
             traceback=traceback,
+            raised=raised,
         )
         if fence is not None:
             await run_on(self._reading.loop, send_outcome(fence=fence or None))

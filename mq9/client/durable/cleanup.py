@@ -22,6 +22,7 @@ from mq9.client.runs.snapshots import Snapshot
 from mq9.client.runs.step_store import StepStore
 from mq9.client.runs.task_link import TaskLink
 from mq9.client.tasks.refusals import with_refusals
+from mq9.client.tasks.status import task_failure
 from mq9.client.tasks.task import TaskFailed
 from mq9.common.config import editions
 from mq9.errors import Mq9Error
@@ -126,16 +127,18 @@ async def clean_up(
 
     A step that has failed for good does not stop the others.
     """
-    problems = []
+    problems, is_deliberate = [], True
     for plan in reversed(plans):
         try:
             await step(plan)
         except TaskFailed as failure:
             problems.append(f"{plan.name}: {failure.reason}")
+            is_deliberate &= failure.is_deliberate
     if missing := unreached(collected):
         problems.append(
             f"the function has not reached `on_abort` for {', '.join(missing)}: its code has "
             "changed"
         )
     if problems:
-        raise TaskFailed(f"the clean-up is not complete: {'; '.join(problems)}")
+        reason = f"the clean-up is not complete: {'; '.join(problems)}"
+        raise task_failure(reason, is_deliberate=is_deliberate)

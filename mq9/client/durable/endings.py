@@ -26,6 +26,7 @@ from mq9.client.replay.reports import RAISED, pause_fields, summary
 from mq9.client.replay.stored_errors import chain_of
 from mq9.client.runs.run import Run
 from mq9.client.runs.task_link import TaskLink
+from mq9.client.tasks.status import task_failure
 from mq9.client.tasks.task import RetryLater, TaskFailed
 from mq9.common.config.limits import REASON_BYTES_MAX
 from mq9.protocol.reason import describe, short_reason
@@ -219,7 +220,7 @@ async def record_failure(run: Run, failure: Exception) -> None:
             "each attempt makes new calls in place of the stored ones: their names and inputs "
             "must not be random"
         )
-        raise TaskFailed(f"{_before_advice(failure)}; {advice}") from failure
+        raise task_failure(f"{_before_advice(failure)}; {advice}", is_deliberate=False) from failure
     is_ordinary = not any(
         isinstance(each, TaskFailed | RetryLater) for each in chain_of(failure, with_context=False)
     )
@@ -230,13 +231,13 @@ async def record_failure(run: Run, failure: Exception) -> None:
         advice = "give the step `attempts`" if began.kind == STEP else "call it in a loop"
         reason = (
             f"{_before_advice(failure)}; the function has reacted to this error of "
-            f"{began.name!r}, so it is final"
+            f"{began.name!r}, so it is final. To retry before `except` or `finally`, {advice}"
         )
-        raise TaskFailed(f"{reason}. To retry before `except` or `finally`, {advice}") from failure
+        raise task_failure(reason, is_deliberate=False) from failure
 
 
 def _before_advice(failure: BaseException) -> str:
-    """Describe an exception briefly: the broker recognizes it by the words that follow."""
+    """Describe an exception briefly, so that the advice after it fits into a reason."""
     return short_reason(describe(failure), REASON_BYTES_MAX // 2)
 
 
@@ -297,5 +298,6 @@ async def pause(link: TaskLink, mismatch: Mismatch) -> RetryLater | None:
     log.error(
         "task %s is paused: %s", link.current.task, summary(mismatch, is_sealed=link.is_sealed)
     )
-    reply = await link.send_update({"pause": pause_fields(mismatch, is_sealed=link.is_sealed)})
+    fields = pause_fields(mismatch, is_sealed=link.is_sealed)
+    reply = await link.send_update({"pause": fields, "raised": False})
     return None if "journal" in reply else RetryLater(PAUSE_S, summary(mismatch, is_sealed=True))

@@ -98,6 +98,7 @@ from mq9.client.runtime.threads import FunctionThreads
 from mq9.client.tasks.inputs import result_converter
 from mq9.client.tasks.refusals import is_refusal
 from mq9.client.tasks.relay import Relay
+from mq9.client.tasks.status import task_failure
 from mq9.client.tasks.task import GENERATION_MAX, WAIT_S, RetryLater, Task, TaskFailed
 from mq9.client.tasks.task_records import Answered, check_name
 from mq9.client.transport.retry import Closed
@@ -1079,30 +1080,28 @@ class RunningTask:
             hint = ""
             if sends and "payload too large" in text:
                 hint = "; the setting max_payload of the broker is the limit"
-            raise TaskFailed(
-                f"the function has ended, but its result cannot be stored: {text}{hint}"
+            raise task_failure(
+                f"the function has ended, but its result cannot be stored: {text}{hint}",
+                is_deliberate=False,
             ) from failure
         finally:
             if is_file(result):
                 await close_file(result)
         return bool(self.id or sends)
 
-    async def fail(
-        self, failure: TaskFailed, traceback: str | None = None, *, is_raised: bool = False
-    ) -> None:
-        """Report that another attempt would fail too. `is_raised`: the reason is an exception."""
+    async def fail(self, failure: TaskFailed, traceback: str | None = None) -> None:
+        """Report that another attempt would fail too."""
         reason = short_reason(failure.reason)
         fields: dict[str, Any] = {"reason": reason, "traceback": traceback}
-        if is_raised:
-            fields["raised"] = True
         if self.link.is_sealed:  # Only the caller gets the text.
             fields = {"reason": TaskFailed.__name__, "result": _json(reason, "reason")}
+        fields["raised"] = not failure.is_deliberate
         try:
             await self._end(failure.state, fields)
         except Forbidden as refusal:
             if refusal.code != "POLICY_VIOLATION":
                 raise
-            await self._end(failure.state, {"reason": refusal.text})
+            await self._end(failure.state, {"reason": refusal.text, "raised": False})
 
     async def _end(self, state: str, fields: dict[str, Any]) -> None:
         if self.id:
@@ -1349,8 +1348,9 @@ async def _hand_over_nothing(_: list[Wait]) -> None:
 
 
 def _failure_of_child(mail_address: str, failure: TaskFailed) -> TaskFailed:
-    return TaskFailed(
-        f"subtask of {public_address(mail_address)} is {failure.state}: {failure.text}"
+    return task_failure(
+        f"subtask of {public_address(mail_address)} is {failure.state}: {failure.text}",
+        is_deliberate=failure.is_deliberate,
     )
 
 

@@ -63,6 +63,7 @@ from mq9.client.runs.run import OpenCall, Run, StepScope, current_step
 from mq9.client.runs.run_output import RunOutput, Source
 from mq9.client.runs.sends import send_items
 from mq9.client.runtime.background import call_on
+from mq9.client.tasks.status import task_failure
 from mq9.client.tasks.task import RetryLater, TaskFailed
 from mq9.client.tasks.task_records import check_name
 from mq9.client.tasks.type_hints import signature_of
@@ -337,7 +338,7 @@ class Step:
         if opened.rows[-1].kind != FAILURE:
             return await self._read(opened, value, {})
         if "exception" not in value:
-            raise TaskFailed(value["reason"], state=value["state"])
+            raise task_failure(value["reason"], state=value["state"], is_deliberate=False)
         try:
             failure = restored_error(value["exception"])
         except UnknownClass as problem:
@@ -357,7 +358,7 @@ class Step:
             reason = f"the result of the step {name} does not have its declared type: {problem}"
             # Release 0.7 has raised this for such a row, and the function may have caught it.
             if value.get("unfit"):
-                raise TaskFailed(reason) from None
+                raise task_failure(reason, is_deliberate=False) from None
             await opened.pause_for_type(reason)
 
     def _warn_of_unstored(self, call: Call, places: Iterable[str]) -> None:
@@ -491,8 +492,9 @@ class Step:
             self._run.link.final_errors += (failure,)
         if self._plan.attempts is None or (number < self._plan.attempts and not would_recur):
             return None
-        final = TaskFailed(
-            f"the step {self._plan.name} has failed in try {number}: {describe(failure)}"
+        final = task_failure(
+            f"the step {self._plan.name} has failed in try {number}: {describe(failure)}",
+            is_deliberate=False,
         )
         final.__cause__ = final.__context__ = failure
         return final

@@ -585,6 +585,7 @@ class CommandClient:
             "group_name": group_name,
             "mail_address": self.channel.destination(mail_address),
             "outcome": None if outcome == "done" else outcome,
+            "raised": options.get("raised"),
             "traceback": options.get("traceback"),
             # for brokers that do not know `outcome`
             "nack": outcome in ("retry", "release", "dead") or None,

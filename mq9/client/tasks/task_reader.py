@@ -29,8 +29,8 @@ from mq9.client.requests.objects import ObjectStore
 from mq9.client.tasks.status import (
     ENDED,
     TaskEvent,
-    TaskFailed,
     TaskStatus,
+    task_failure,
     task_status,
 )
 from mq9.client.tasks.task_records import SEALED_REFUSAL, Part, Question
@@ -256,7 +256,9 @@ class TaskReader:
         """Return or raise what `completed` does, for the reply about a task that has ended."""
         status = self.status(reply)
         if status.state != "completed":
-            raise TaskFailed(status.reason, state=status.state)
+            # The broker cannot redact the reason of a sealed task.
+            is_deliberate = self.seal is None and not reply.get("raised")
+            raise task_failure(status.reason, state=status.state, is_deliberate=is_deliberate)
         return status, bool(reply.get("result_files"))
 
     async def result_of(

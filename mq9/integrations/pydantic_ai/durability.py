@@ -47,6 +47,7 @@ from pydantic_ai.usage import RunUsage
 from pydantic_core import PydanticSerializationError
 
 from mq9 import TaskFailed
+from mq9.client.tasks.status import task_failure
 from mq9.integrations.agent_output import AgentOutput
 from mq9.integrations.durable.agent_run import (
     REFUSAL,
@@ -288,7 +289,8 @@ def outcome_of(recorded: Any, *, is_inside_step: bool) -> Outcome:
     except PydanticSerializationError as failure:
         if is_inside_step:
             raise Unstorable(recorded) from None
-        raise TaskFailed(f"the result of a tool cannot be stored: {failure}") from None
+        reason = f"the result of a tool cannot be stored: {failure}"
+        raise task_failure(reason, is_deliberate=False) from None
     # Hooks get the object. The framework restores its own classes.
     name = (
         class_in(recorded.result, outcome["result"], ignored_package="pydantic_ai")

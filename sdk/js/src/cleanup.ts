@@ -6,8 +6,8 @@
  */
 
 import { editionHas, KEY_WAITS } from "./editions.js";
-import { TaskFailed } from "./errors.js";
-import { hasCode } from "./failures.js";
+import type { TaskFailed } from "./errors.js";
+import { hasCode, taskFailure } from "./failures.js";
 import { recordOf } from "./replay/calls.js";
 import { newRow } from "./replay/journal.js";
 import type { Run } from "./run.js";
@@ -46,12 +46,14 @@ export async function cleanUp(
   step: (plan: StepPlan) => Promise<unknown>,
 ): Promise<void> {
   const problems: string[] = [];
+  let isDeliberate = true;
   for (const plan of plans.toReversed()) {
     try {
       await step(plan);
     } catch (failure) {
       if (!hasCode<TaskFailed>(failure, "TASK_FAILED")) throw failure;
       problems.push(`${plan.name}: ${failure.reason}`);
+      if (!failure.isDeliberate) isDeliberate = false;
     }
   }
   const missing = missingCleanups(collected);
@@ -59,5 +61,6 @@ export async function cleanUp(
     problems.push(
       `the function has not reached \`onAbort\` for ${missing.join(", ")}: its code has changed`,
     );
-  if (problems.length) throw new TaskFailed(`the clean-up is not complete: ${problems.join("; ")}`);
+  if (problems.length)
+    throw taskFailure(`the clean-up is not complete: ${problems.join("; ")}`, { isDeliberate });
 }

@@ -118,6 +118,8 @@ export interface AckOptions extends CallOptions {
   ackWaitMs?: number;
   /** Messages that the broker stores in the same commit. */
   sends?: SendItem[];
+  /** Whether the `reason` of a release has the text of an error. @internal */
+  raised?: boolean;
   /** @internal */
   traceback?: string;
 }
@@ -843,6 +845,7 @@ export class CommandClient {
       fence: options.fence,
       ack_wait_ms: wholeMs(options.ackWaitMs),
       sends: options.sends,
+      raised: options.raised,
       traceback: options.traceback,
     };
     const needsId = options.fence && outcome !== "working";

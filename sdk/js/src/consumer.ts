@@ -641,7 +641,7 @@ export class Consumer implements AsyncIterable<Message> {
   /** Return a message to the group with this outcome. @internal */
   async return(
     message: Message,
-    options: NackOptions & Pick<AckOptions, "outcome" | "traceback">,
+    options: NackOptions & Pick<AckOptions, "outcome" | "raised" | "traceback">,
   ): Promise<void> {
     const fence = this.#onReturned(message);
     this.#onCapacity();

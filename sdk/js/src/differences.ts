@@ -84,6 +84,8 @@ export async function pauseTask(link: TaskLink, mismatch: Mismatch): Promise<voi
     actual: shortReason(actualText(mismatch)) || "no call",
     call: token || undefined,
   };
-  const reply = await link.sendUpdate({ pause });
+  // The detail of these differences is the text of an error.
+  const raised = mismatch.code === "raised" || mismatch.code === "type";
+  const reply = await link.sendUpdate({ pause, raised: raised && Boolean(mismatch.detail) });
   if (!reply.journal) throw new RetryLater(RETRY_MS, differenceText(mismatch));
 }

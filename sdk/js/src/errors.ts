@@ -112,7 +112,10 @@ export class TaskFailed extends Mq9Error {
 
   readonly reason: string;
 
-  /** `reason` can be an error. */
+  /** The reason has no text of a foreign error. An error of release 0.11 lacks this. @internal */
+  isDeliberate?: boolean;
+
+  /** Every caller gets a `reason` that is a text. Of an error, most get only the class. */
   constructor(
     reason: unknown = "",
     readonly state: "failed" | "rejected" | "canceled" = "failed",
@@ -120,7 +123,15 @@ export class TaskFailed extends Mq9Error {
     const text = describe(reason);
     super("TASK_FAILED", text || `the task is ${state}`);
     this.reason = text;
+    this.isDeliberate = isDeliberate(reason);
   }
+}
+
+/** Whether a reason is the program's own text, or that of an error of mq9. */
+function isDeliberate(reason: unknown): boolean {
+  if (reason instanceof TaskFailed || reason instanceof RetryLater)
+    return reason.isDeliberate === true;
+  return typeof reason !== "object" || reason instanceof Mq9Error;
 }
 
 /**
@@ -138,6 +149,8 @@ export class RetryLater extends Error {
   readonly reason: string;
   readonly delayMs: number;
   readonly at?: Date;
+  /** As in `TaskFailed`. @internal */
+  readonly isDeliberate?: boolean;
 
   constructor(when: number | Date = 60_000, reason: unknown = "") {
     const delayMs = when instanceof Date ? Math.max(0, when.getTime() - Date.now()) : when;
@@ -149,6 +162,7 @@ export class RetryLater extends Error {
     this.delayMs = delayMs;
     if (when instanceof Date) this.at = when;
     this.reason = text;
+    this.isDeliberate = isDeliberate(reason);
   }
 }
 

@@ -24,13 +24,18 @@ export function deciding(failure: unknown, isFinal: (failure: unknown) => boolea
 /** The error for an error that no attempt can repair. */
 export function asTaskFailed(failure: unknown): TaskFailed {
   if (hasCode<TaskFailed>(failure, "TASK_FAILED")) return failure;
-  return new TaskFailed(isForeign(failure) ? describe(failure) : (failure as Error).message);
+  const isOwn = failure instanceof Mq9Error || failure instanceof TimeoutExpired;
+  return taskFailure(isOwn ? failure.message : describe(failure), { isDeliberate: isOwn });
 }
 
-/** Whether other code has made this error, so that its text can contain anything. */
-export function isForeign(failure: unknown): boolean {
-  const isOwn = failure instanceof Mq9Error || failure instanceof TimeoutExpired;
-  return !isOwn && !hasCode(failure, "TASK_FAILED");
+/** A failure that the client words. It is not deliberate if it quotes a foreign error. */
+export function taskFailure(
+  reason: string,
+  { isDeliberate, state }: { isDeliberate: boolean | undefined; state?: string },
+): TaskFailed {
+  const failure = new TaskFailed(reason, state as TaskFailed["state"] | undefined);
+  failure.isDeliberate = isDeliberate === true;
+  return failure;
 }
 
 /** An error with its causes, and the members of each AggregateError. */

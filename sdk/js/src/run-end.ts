@@ -1,7 +1,6 @@
 /** What the end of a function means for its journal: whether the task pauses, and which failed calls run again. */
 
-import { TaskFailed } from "./errors.js";
-import { errorChain, hasCode, isProgrammingError } from "./failures.js";
+import { errorChain, hasCode, isProgrammingError, taskFailure } from "./failures.js";
 import { className, describe } from "./reason.js";
 import { Mismatch } from "./replay/calls.js";
 import { droppedCallNotice } from "./replay/notices.js";
@@ -66,9 +65,9 @@ export async function onThrown(
   const mayDiffer = ownCauses.some((call) => again.includes(call));
   if (!handled || mayDiffer || isFinal || hasCode(failure, "RETRY_LATER")) throw failure;
   const hint = `the function has reacted to this error with further calls, so the step ${handled.name} does not run again`;
-  // The hint must fit, because the broker recognizes the error by it.
+  // The hint must fit into a reason.
   const text = describe(failure).slice(0, 200);
-  const final = new TaskFailed(`${text}; ${hint}: give it \`attempts\``);
+  const final = taskFailure(`${text}; ${hint}: give it \`attempts\``, { isDeliberate: false });
   final.cause = failure;
   throw final;
 }

@@ -28,9 +28,9 @@ import {
   Mq9Error,
   RetryLater,
   TaskEnded,
-  TaskFailed,
+  type TaskFailed,
 } from "./errors.js";
-import { errorChain, hasCode } from "./failures.js";
+import { errorChain, hasCode, taskFailure } from "./failures.js";
 import { type ApproveOptions, approve } from "./forms/approval.js";
 import { FanOut } from "./forms/fan-out.js";
 import { type FanOutOptions, type ItemFunction, planFanOut } from "./forms/fan-out-plan.js";
@@ -944,15 +944,15 @@ export class RunningTask {
         sends && isError(failure, "PAYLOAD_TOO_LARGE")
           ? "; the setting max_payload of the broker is the limit for `task.send`"
           : "";
-      throw new TaskFailed(
-        `the function has ended, but its result cannot be stored: ${text}${hint}`,
-      );
+      throw taskFailure(`the function has ended, but its result cannot be stored: ${text}${hint}`, {
+        isDeliberate: false,
+      });
     }
     return Boolean(this.id || sends);
   }
 
   /** Report that another attempt would fail too. @internal */
-  async fail({ state, reason }: TaskFailed, traceback?: string, raised?: true): Promise<void> {
+  async fail({ state, reason, isDeliberate }: TaskFailed, traceback?: string): Promise<void> {
     const link = this.#link;
     const known = ["failed", "rejected", "canceled"].includes(state) ? state : "failed";
     const end = (fields: Fields) =>
@@ -962,12 +962,13 @@ export class RunningTask {
     const text = shortReason(reason);
     try {
       // Only the caller can open a result.
-      await end(
-        link.seal ? { reason: "TaskFailed", result: text } : { reason: text, traceback, raised },
-      );
+      const texts = link.seal
+        ? { reason: "TaskFailed", result: text }
+        : { reason: text, traceback };
+      await end({ ...texts, raised: !isDeliberate });
     } catch (failure) {
       if (!(failure instanceof Mq9Error && failure.code === "POLICY_VIOLATION")) throw failure;
-      await end({ reason: shortReason(failure.text) });
+      await end({ reason: shortReason(failure.text), raised: false });
     }
   }
 

@@ -12,8 +12,8 @@
 import { functionName } from "./call-arguments.js";
 import { presentContexts, runFunction, type Scope } from "./context.js";
 import { mustHandOver } from "./draining.js";
-import { invalidRequest, TaskFailed } from "./errors.js";
-import { deciding, hasCode } from "./failures.js";
+import { invalidRequest, type TaskFailed } from "./errors.js";
+import { deciding, hasCode, taskFailure } from "./failures.js";
 import { hiddenDataText } from "./hidden-data.js";
 import { checkName, hash, inputJson, shapeOf } from "./history.js";
 import { DELAY_MS_MAX } from "./limits.js";
@@ -260,7 +260,7 @@ export class Step {
     if (!this.#replaysErrors && row.ref !== LAST_TRY) return undefined;
     const failure = value.exception && restoredError(value.exception);
     if (row.ref !== LAST_TRY || hasCode(failure, "TASK_FAILED")) throw failure;
-    throw new TaskFailed(value.reason, value.state);
+    throw taskFailure(value.reason, { state: value.state, isDeliberate: false });
   }
 
   async #execute(call: Call): Promise<void> {
@@ -357,7 +357,7 @@ export class Step {
       Object.assign(value, { reason: shortReason(final.reason), state: final.state });
     }
     this.#thrown = final ?? failure;
-    if (this.#replaysErrors) value.exception = storedError(this.#thrown);
+    if (final || this.#replaysErrors) value.exception = storedError(this.#thrown);
     await run.end(call, row, { ...measured, final: Boolean(final) });
   }
 
@@ -366,8 +366,9 @@ export class Step {
     const { name, attempts } = this.plan;
     if (hasCode<TaskFailed>(failure, "TASK_FAILED")) return failure;
     if (!attempts || number < attempts) return undefined;
-    const final = new TaskFailed(
+    const final = taskFailure(
       `the step ${name} has failed in try ${number}: ${describe(failure)}`,
+      { isDeliberate: false },
     );
     final.cause = failure;
     return final;

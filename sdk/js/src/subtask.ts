@@ -1,6 +1,7 @@
 /** A child as its parent has it: the run can end while it waits for the result, and later runs find the result in a row. */
 
 import { type Mq9Error, RequestTimeout, TaskFailed } from "./errors.js";
+import { taskFailure } from "./failures.js";
 import { asFirstSeen } from "./older-numbers.js";
 import { shortReason } from "./reason.js";
 import type { Call, CallFields } from "./replay/calls.js";
@@ -103,12 +104,12 @@ export class Subtask extends Task {
     const { isKnown } = this.#child;
     this.#child.isKnown = true; // when a parked run continues
     if (!isKnown || !this.#run.isDurable) return undefined;
-    const { status, hasFiles } = await this.statusNow();
+    const { status, hasFiles, isDeliberate } = await this.statusNow();
     if (!status.hasEnded) return undefined;
     this.#end =
       status.state === "completed"
         ? { ...status, hasFiles }
-        : new TaskFailed(status.reason, status.state as TaskFailed["state"]);
+        : taskFailure(status.reason, { state: status.state, isDeliberate });
     return status.updatedMs;
   }
 

@@ -13,6 +13,7 @@
 
 import { Parcel, type Stored } from "./attachments.js";
 import { invalidRequest, Mq9Error, RequestError, TaskFailed, UnavailableError } from "./errors.js";
+import { taskFailure } from "./failures.js";
 import { anySignal, ownSignal } from "./forms/signals.js";
 import { checkName, hash, inputJson } from "./history.js";
 import { KEY_BYTES_MAX } from "./limits.js";
@@ -464,8 +465,9 @@ export class Subtasks {
       return await this.#untilEnd((ended) => read(signal ? anySignal(signal, ended) : ended));
     } catch (failure) {
       if (!(failure instanceof TaskFailed)) throw failure;
-      const own = new TaskFailed(
+      const own = taskFailure(
         `subtask of ${recipientName(to)} is ${failure.state}: ${failure.reason}`,
+        { isDeliberate: failure.isDeliberate },
       );
       own.cause = failure;
       throw own;

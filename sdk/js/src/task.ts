@@ -27,10 +27,10 @@ import {
   RequestTimeout,
   TaskChanged,
   TaskEnded,
-  TaskFailed,
   UnavailableError,
   unavailable,
 } from "./errors.js";
+import { taskFailure } from "./failures.js";
 import { checkName, resultIn, storedName } from "./history.js";
 import { type Label, labelIn } from "./labels.js";
 import { type Payload, publicAddress } from "./message.js";
@@ -218,6 +218,14 @@ export interface StoredStep {
 
 /** The result of a task as its status has it. */
 export type Completed = Pick<TaskStatus, "result" | "resultObject"> & { hasFiles?: boolean };
+
+/** A status, with what only the client needs. @internal */
+export interface DecodedStatus {
+  status: TaskStatus;
+  hasFiles?: boolean;
+  /** The reason of a task that has ended has no text of an error. */
+  isDeliberate?: boolean;
+}
 
 /** The options of `Task.answer`. */
 export interface AnswerOptions extends CallOptions {
@@ -431,7 +439,7 @@ export class Task {
    * Decodes the status in a reply. In a sealed task, the field `result` contains the result, or the
    * reason for a failure.
    */
-  async #status(fields: Fields): Promise<{ status: TaskStatus; hasFiles?: boolean }> {
+  async #status(fields: Fields): Promise<DecodedStatus> {
     let hasFiles: boolean | undefined = fields.result_files;
     const status = taskStatus(this.id, fields);
     // Of a sealed result, only its signed head says that it is a reference.
@@ -453,7 +461,9 @@ export class Task {
     }
     if (hasFiles || status.resultObject) nameCluster(status.result, clusterOf(this.#address));
     const isFile = hasFiles && !status.resultObject && fileIn(status.result);
-    return isFile ? { status: { ...status, resultObject: true } } : { status, hasFiles };
+    if (isFile) return { status: { ...status, resultObject: true } };
+    // The broker cannot redact the reason of a sealed task.
+    return { status, hasFiles, isDeliberate: !this.#seal && !fields.raised };
   }
 
   async #event(fields: Fields): Promise<TaskEvent> {
@@ -538,7 +548,7 @@ export class Task {
   }
 
   /** Waits for a broker, and not for the task. @internal */
-  protected async statusNow(): Promise<{ status: TaskStatus; hasFiles?: boolean }> {
+  protected async statusNow(): Promise<DecodedStatus> {
     return this.#status(
       await this.#follow(Number.POSITIVE_INFINITY, () => this.#get({ limit: 0 }, {})),
     );
@@ -560,8 +570,8 @@ export class Task {
       const reply = await this.#follow(endMs, get).catch((failure) => {
         throw this.client.errorAtLimit(failure, startMs);
       });
-      const { status, hasFiles } = await this.#status(reply);
-      const completed = completedIn({ status, hasFiles });
+      const { status, ...more } = await this.#status(reply);
+      const completed = completedIn({ status, ...more });
       if (completed) return completed;
       if (performance.now() >= endMs) {
         const text = `no result after ${timeoutMs / 1000} s: the task is ${status.state}`;
@@ -1075,15 +1085,9 @@ function newPart(
   };
 }
 
-function completedIn({
-  status,
-  hasFiles,
-}: {
-  status: TaskStatus;
-  hasFiles?: boolean;
-}): Completed | undefined {
+function completedIn({ status, hasFiles, isDeliberate }: DecodedStatus): Completed | undefined {
   if (status.state === "completed") return { ...status, hasFiles };
-  if (status.hasEnded) throw new TaskFailed(status.reason, status.state as TaskFailed["state"]);
+  if (status.hasEnded) throw taskFailure(status.reason, { state: status.state, isDeliberate });
   return undefined;
 }
 

@@ -28,7 +28,7 @@ import {
   type TaskFailed,
   unavailable,
 } from "./errors.js";
-import { asTaskFailed, deciding, hasCode, isForeign } from "./failures.js";
+import { asTaskFailed, deciding, hasCode } from "./failures.js";
 import { variable, workerName } from "./files.js";
 import { nowS } from "./leases.js";
 import type { Message } from "./message.js";
@@ -299,7 +299,7 @@ export class Workers {
         await this.consumer.refuse(message, refusing(message, `NOT_SEALED: ${failure.message}`));
       } else if (hasCode<TaskFailed>(failure, "TASK_FAILED")) {
         logger.error(`the function failed for ${where}: ${logged ?? failure.reason}`);
-        await task.fail(failure, trace, isForeign(decided) || undefined);
+        await task.fail(failure, trace);
         this.consumer.onReported(message);
       } else if (hasCode<RetryLater>(failure, "RETRY_LATER")) {
         const { delayMs, at } = task.withinTimeouts(failure, thrown);
@@ -308,6 +308,7 @@ export class Workers {
         await this.consumer.return(message, {
           ...(at && delayMs ? { at } : { delayMs }),
           reason,
+          raised: !failure.isDeliberate,
           outcome: "release",
         });
       } else {

@@ -151,7 +151,7 @@ impl Run {
     /// can. Any other one ends the task, because another attempt would get it too.
     pub async fn does_not_fit(&self, recorded: Option<CallId>, reason: String) -> Error {
         let Some(call) = recorded else {
-            return Error::task_failed(reason);
+            return self.link.raised.noted(Error::task_failed(reason));
         };
         self.change(|state| {
             let mismatch = Difference::Type

@@ -826,7 +826,8 @@ impl Client {
             let data = body(&json!({
                 "group_name": group_name, "mail_address": mail_address, "outcome": outcome,
                 "nack": outcome.filter(|outcome| *outcome != "working").map(|_| true), // for brokers without `outcome`
-                "reason": reason, "delay": options.delay.map(seconds), "at": options.at.map(unix_s), "fence": fence,
+                "reason": reason, "raised": options.raised,
+                "delay": options.delay.map(seconds), "at": options.at.map(unix_s), "fence": fence,
                 "ack_wait_ms": options.ack_wait.map(milliseconds), "sends": sends, "traceback": options.traceback,
                 "msg_id": ids.last(), "msg_ids": ids, "mode": "single", // older brokers know only `msg_id`
             }));

@@ -512,6 +512,10 @@ impl Run {
                     if ended.is_final && !failure.is_final() {
                         self.link.mark_final(&failure);
                     }
+                    // The broker has redacted the reason of a child.
+                    if record.began.kind != RESULT {
+                        self.link.raised.on_replayed(&failure, &value);
+                    }
                     Err(failure)
                 }
                 (None, Some(prepare)) => prepare(record, value)

@@ -81,6 +81,7 @@ mod pattern;
 mod probe;
 mod queries;
 mod questions;
+mod raised_texts;
 mod receive;
 mod reference;
 mod registry_watch;

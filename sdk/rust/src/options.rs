@@ -411,7 +411,7 @@ calls! {
         fence: bool,
     }
     /// Acknowledges messages, or reports another outcome: [`Client::ack`](crate::Client::ack).
-    Ack, AckOptions + traceback: String {
+    Ack, AckOptions + raised: bool + traceback: String {
         /// "done" (the default), "retry", "release", "dead" or "working".
         outcome: String,
         /// Why the work failed.

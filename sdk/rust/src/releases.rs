@@ -183,6 +183,11 @@ impl Run {
             "the task of message {} pauses: {difference}",
             self.link.current.msg_id
         ));
+        // The detail of these differences is the text of an error.
+        if matches!(mismatch.code, Difference::Raised | Difference::Type) {
+            self.link.raised.add(&mismatch.detail);
+        }
+        let raised = self.link.raised.are_in(&difference.reason);
         let mut pause = json!({
             "reason": short_reason(&difference.reason),
             "expected": difference.expected,
@@ -194,7 +199,10 @@ impl Run {
         }
         match self
             .link
-            .send(Update::task("TASK.UPDATE", json!({"pause": pause})))
+            .send(Update::task(
+                "TASK.UPDATE",
+                json!({"pause": pause, "raised": raised}),
+            ))
             .await
         {
             Ok(reply) if integer(&reply["journal"]) >= FORMAT => Ok(()),

@@ -199,7 +199,7 @@ impl Execution {
     }
 
     pub fn end_with_error(&self, failure: Error, mut row: Row, extras: Extras) {
-        row.value["exception"] = failure.stored();
+        row.value["exception"] = self.run.link.raised.stored(&failure);
         self.end(Some(row), extras, Some(failure));
     }
 }

@@ -334,6 +334,12 @@ impl Run {
                 children,
                 ..
             } = &mut *self.state();
+            if is_later {
+                // Its reason names a failed step by the text of the error.
+                (dispatcher.failed.iter())
+                    .filter(|(_, error)| matches!(error, Error::StepFailed(_)))
+                    .for_each(|(_, error)| self.link.raised.add(error.text()));
+            }
             if let Some(missing) = machine.missing() {
                 let is_misfit = children
                     .misfit
@@ -385,8 +391,8 @@ impl Run {
         drop(self.storing.lock().await); // the broker accepts no row after the end
         let advice = "the function has continued after this error, so the step cannot run again. Give it `attempts` to retry it first";
         if is_handled && !ends_task {
-            // the advice must fit, because the broker recognizes the error by it
-            Error::task_failed(format!("{text:.200}: {advice}")).into()
+            let reason = format!("{text:.200}: {advice}"); // the advice must fit into a reason
+            self.link.raised.noted(Error::task_failed(reason)).into()
         } else {
             failure
         }

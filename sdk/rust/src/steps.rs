@@ -453,7 +453,7 @@ impl Tries<'_> {
             self.plan.name,
             failure.text()
         );
-        failure.after_last_try(reason)
+        self.run.link.raised.noted(failure.after_last_try(reason))
     }
 
     /// The step is inside another one, or there is no task.

@@ -673,7 +673,7 @@ async fn give_up_place_when_blocked(run: &Run) -> Result<(), Error> {
 
 /// What the handle of a child knows of its parent, whose run can end while it waits.
 pub(crate) struct Child {
-    scope: Scope,
+    pub scope: Scope,
     call: Option<Began>, // of its result; none inside a step
     name: Option<String>,
     node: String,                                 // empty: this run has not submitted it

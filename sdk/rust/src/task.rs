@@ -23,6 +23,7 @@ use crate::options::{Answer, Move, Reply, SendOptions, TaskResult};
 use crate::patience::{end_after, time_until};
 use crate::reference::{BYTES, OBJECT, Reference, cluster_of, corrupted, name_cluster};
 use crate::routing::Routing;
+use crate::scope::Scope;
 use crate::sealing::{
     Head, MessageSeal, SEALED, TaskSeal, is_sealed_value, new_id, without_content,
 };
@@ -118,6 +119,7 @@ pub struct TaskStatus {
     /// Who has answered the questions of the task, the oldest answer first.
     pub answers: Vec<Answered>,
     pub(crate) has_files: bool, // in the result
+    is_raised: bool,            // the reason has the text of an error
 }
 
 impl TaskStatus {
@@ -158,6 +160,7 @@ impl TaskStatus {
                 .map(Answered::from_record)
                 .collect(),
             has_files: fields["result_files"] == true,
+            is_raised: fields["raised"] == true,
         }
     }
 
@@ -410,7 +413,13 @@ impl Task {
                 status.has_files = head.files;
             } else if !sealed.is_null() {
                 status.reason = text(&sealer.open_value(&sealed, "reason", seal)?.0);
+                status.is_raised = true; // the broker cannot redact it
             }
+        }
+        // A function that waits for this task can end with its error.
+        let caller = self.child.as_ref().map(|child| child.scope.clone());
+        if let Some(scope) = caller.or_else(Scope::current).filter(|_| status.is_raised) {
+            scope.run.link.raised.add(&status.reason);
         }
         if status.result_object || status.has_files {
             name_cluster(&mut status.result.0, cluster_of(&self.id));

@@ -24,6 +24,7 @@ use crate::long_numbers;
 use crate::message::Message;
 use crate::objects::{Reader, WithFiles};
 use crate::options::{AckOptions, Headers};
+use crate::raised_texts::RaisedTexts;
 use crate::reference::{BYTES, FILES, OBJECT, Reference, corrupted};
 use crate::retry::{Backoff, Event};
 use crate::run_output::Kept;
@@ -62,6 +63,7 @@ pub(crate) struct Link {
     pub is_for_check: bool, // it has no lease, and only reads
     pub output: Output,
     pub kept_parts: Mutex<Kept>,
+    pub raised: RaisedTexts,
     /// Why the run stops, if the worker lacks a key.
     pub missing_key: OnceLock<String>,
     /// An error would undo or repeat work, so the task also waits for a recipient's key.
@@ -130,6 +132,7 @@ impl Link {
             is_for_check: false,
             output: Output::default(),
             kept_parts: Mutex::default(),
+            raised: RaisedTexts::default(),
             missing_key: OnceLock::new(),
             needs_recipients: AtomicBool::new(false),
             answered: OnceLock::new(),
@@ -278,7 +281,7 @@ impl Link {
             Err(failure @ (Error::DeliveryLost(_) | Error::TaskEnded(_) | Error::Canceled(_))) => {
                 Err(failure)
             }
-            Err(failure) => Err(unstorable(&failure)),
+            Err(failure) => Err(self.raised.noted(unstorable(&failure))),
             result => result,
         }
     }
@@ -384,19 +387,29 @@ impl Link {
         } else {
             "failed"
         };
+        let raised = self.raised.are_in(reason);
         let reported = match self.head() {
             Some(_) => {
-                self.end(state, "TaskFailed", json!({"result": short_reason(reason)}))
-                    .await
+                self.end(
+                    state,
+                    "TaskFailed",
+                    json!({"result": short_reason(reason), "raised": raised}),
+                )
+                .await
             } // only for the caller
             None => {
-                self.end(state, reason, json!({"traceback": traceback}))
-                    .await
+                self.end(
+                    state,
+                    reason,
+                    json!({"traceback": traceback, "raised": raised}),
+                )
+                .await
             }
         };
         match reported {
             Err(refusal) if refusal.is_policy_violation() => {
-                self.end(state, refusal.text(), json!({})).await
+                self.end(state, refusal.text(), json!({"raised": false}))
+                    .await
             }
             result => result,
         }

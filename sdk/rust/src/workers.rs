@@ -138,8 +138,10 @@ where
     Arc::new(move |task| {
         let function = function.clone(); // a panic before its future exists is a panic of this future
         Box::pin(async move {
+            let link = task.link().clone();
             let result = function(task).await.map_err(Into::into)?;
-            Ok(WithFiles::of_result(&result).map_err(|failure| unstorable(&failure))?)
+            let stored = WithFiles::of_result(&result);
+            Ok(stored.map_err(|failure| link.raised.noted(unstorable(&failure)))?)
         }) as Outcome
     })
 }
@@ -414,6 +416,7 @@ impl Consumer {
                         let options = AckOptions {
                             delay,
                             at: later.at,
+                            raised: Some(link.raised.are_in(&later.reason)),
                             reason: Some(later.reason),
                             ..Default::default()
                         };

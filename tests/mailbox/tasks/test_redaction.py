@@ -8,7 +8,12 @@ import pytest
 
 from broker_node.mailbox.model import TaskOpening
 from broker_node.mailbox.state.task_record import TaskEvent, TaskRecord
-from broker_node.mailbox.tasks.redaction import redacted, redacted_event, redacted_record
+from broker_node.mailbox.tasks.redaction import (
+    is_reported_as_raised,
+    redacted,
+    redacted_event,
+    redacted_record,
+)
 from mq9.protocol.task_states import TaskState
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.task_mailboxes import Reply, TaskMailboxes
@@ -18,6 +23,9 @@ KEY = "key-93f1"
 IN_PYTHON = f"ReadTimeout: https://weather.example/?key={KEY}"
 IN_GO = f'Get "https://weather.example/?key={KEY}": EOF'
 LAST_TRY = "the step forecast has failed in try 3: "
+NOT_STORED = "the function has ended, but its result cannot be stored: "
+OF_CHILD = "subtask of box is failed: "
+DELIBERATE = "ValidationError: no stock"
 READS: list[tuple[str, Reply]] = [
     ("GET", {"limit": 0}),
     ("GET", {"why": True}),
@@ -46,6 +54,9 @@ def read_all(desk: TaskMailboxes, task: Reply, user: str, **more: bool) -> list[
         (IN_GO, "Error"),
         ("Sk9aB3xQ7: invalid key", "Error"),
         ("the lease expired", "the lease expired"),
+        (LAST_TRY + IN_PYTHON, LAST_TRY + "ReadTimeout"),
+        (f"{IN_GO}: {LAST_TRY}{IN_GO}", "Error"),
+        (OF_CHILD + "the lease expired", OF_CHILD + "the lease expired"),
     ],
 )
 def test_raised_reason_becomes_its_class(raised: str, shown: str) -> None:
@@ -67,12 +78,17 @@ def test_raised_reason_becomes_its_class(raised: str, shown: str) -> None:
         (f"Timeout: {KEY}; the function has reacted to this error of 'pay'", "Timeout"),
         (f"{IN_GO}: the function has continued after this error, so", "Error"),
         (f"AuthenticationError: {KEY}", "AuthenticationError"),
-        (f"its result cannot be stored: Timeout: {KEY}", "its result cannot be stored: Timeout"),
-        (f"its result cannot be stored: TypeError: {KEY}", "its result cannot be stored: TypeError"),
+        (f"java.io.IOException: {KEY}", "java.io.IOException"),
+        (f"{NOT_STORED}Timeout: {KEY}", NOT_STORED + "Timeout"),
+        (NOT_STORED + IN_GO, NOT_STORED + "Error"),
+        (f"paused: the function cannot use a stored value: {KEY}", "paused: the function cannot use a stored value: Error"),
+        (f"the order is refused: {DELIBERATE}", ""),
+        (OF_CHILD + "no stock", ""),
     ],
 )  # fmt: skip
-def test_chosen_reason_ends_before_a_wrapped_text(chosen: str, shown: str) -> None:
-    assert redacted(chosen, is_raised=False) == (shown or chosen)
+def test_words_decide_only_if_nobody_has_said(chosen: str, shown: str) -> None:
+    assert redacted(chosen, is_raised=None) == (shown or chosen)
+    assert redacted(chosen, is_raised=False) == chosen
 
 
 @pytest.mark.parametrize(("raised", "shown"), [(IN_PYTHON, "ReadTimeout"), (IN_GO, "Error")])
@@ -110,6 +126,52 @@ def test_worker_says_that_its_final_reason_is_raised(desk: TaskMailboxes) -> Non
         "ReadTimeout",
         IN_PYTHON,
     ]
+
+
+@pytest.mark.parametrize("way", ["failed", "release", "pause"])
+@pytest.mark.parametrize(
+    ("reason", "said", "shown"),
+    [
+        (DELIBERATE, {"raised": False}, DELIBERATE),
+        (IN_GO, {"raised": True}, "Error"),
+        (f"ValueError: {KEY}", {}, "ValueError"),
+        ("no stock", {}, "no stock"),
+    ],
+)
+def test_stated_origin_decides(
+    desk: TaskMailboxes, way: str, reason: str, said: Reply, shown: str
+) -> None:
+    run = desk.start()
+    if way == "failed":
+        good(desk.update(run, "failed", reason=reason, **said))
+    elif way == "release":
+        good(desk.ack(run, "release", reason=reason, **said))
+    else:
+        good(desk.call("UPDATE", run, "boss", fence=run["fence"], pause={"reason": reason}, **said))
+    desk.restart()
+    assert desk.call("GET", run, "boss")["reason"].endswith(reason)
+    for each in read_all(desk, run, "eve")[:-1]:
+        assert (KEY in each, f'{shown}"' in each) == (False, True)
+
+
+def test_reply_says_that_it_has_an_error_text(desk: TaskMailboxes) -> None:
+    raised, deliberate = desk.start(), desk.start()
+    good(desk.update(raised, "failed", reason=IN_GO, raised=True))
+    good(desk.update(deliberate, "failed", reason=DELIBERATE, raised=False))
+    for limit in (0, 1):
+        assert desk.call("GET", raised, "boss", limit=limit)["raised"] is True
+        assert "raised" not in desk.call("GET", raised, "eve", limit=limit)
+        assert "raised" not in desk.call("GET", deliberate, "boss", limit=limit)
+
+
+def test_old_journal_can_have_the_error_of_a_child() -> None:
+    old = TaskRecord(TaskState.WORKING, 1, 3, TaskOpening(b"t"))
+    new = TaskRecord(TaskState.SUBMITTED, 1, 0, TaskOpening(b"t"))
+    for record, is_raised in ((old, True), (new, False)):
+        for _ in range(2):
+            record.apply_event(TaskEvent(TaskState.WORKING), record.state, 1)
+        assert is_reported_as_raised(OF_CHILD + IN_GO, record, stated=False) is is_raised
+        assert not is_reported_as_raised(DELIBERATE, record, stated=False)
 
 
 def test_pause_has_no_error_text(desk: TaskMailboxes) -> None:
@@ -155,6 +217,7 @@ def test_live_output_has_no_error_text_of_a_tool(desk: TaskMailboxes) -> None:
         (TaskState.FAILED, 4, IN_GO, "Error"),
         (TaskState.FAILED, 0, f"BadRequestError: {KEY}", "BadRequestError"),
         (TaskState.FAILED, 0, "no forecast", "no forecast"),
+        (TaskState.FAILED, 0, OF_CHILD + IN_PYTHON, OF_CHILD + "ReadTimeout"),
         (TaskState.FAILED, 4, "the deadline has passed", "the deadline has passed"),
         (TaskState.CANCELED, 4, "too late", "too late"),
     ],

@@ -140,6 +140,9 @@ public sealed class TaskFailedException : Mq9Exception
 
     /// <summary>The cause is the exception of a step, and says nothing about a replay.</summary>
     internal bool IsOfLastTry { get; init; }
+
+    /// <summary>The reason quotes no exception. A journal of release 0.11 lacks the field.</summary>
+    internal bool IsDeliberate { get; init; } = true;
 }
 
 /// <summary>The function of a worker throws this if it cannot work now, for example because a service is not available.</summary>
@@ -183,6 +186,13 @@ public sealed class RetryLaterException(TimeSpan? delay, string reason, Exceptio
 
     /// <summary>What the caller of a task sees.</summary>
     public string Reason { get; } = reason;
+
+    /// <summary>Whether the reason quotes the exception that has caused the deferral.</summary>
+    internal bool QuotesCause =>
+        InnerException
+            is { Message: [_, ..] text }
+                and not TaskFailedException { IsDeliberate: true }
+        && Reason.Contains(text, StringComparison.Ordinal);
 }
 
 /// <summary>Why the broker is not available.</summary>

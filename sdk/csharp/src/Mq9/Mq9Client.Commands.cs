@@ -617,6 +617,7 @@ public sealed partial class Mq9Client
             ["outcome"] = options.Outcome == Outcome.Done ? null : Words.Of(options.Outcome),
             ["nack"] = Wire.Optional(options.Outcome is not (Outcome.Done or Outcome.Working)), // for brokers without `outcome`
             ["reason"] = Wire.Reason(options.Reason),
+            ["raised"] = options.Raised,
             ["traceback"] = options.Traceback,
             ["delay"] = Wire.Seconds(options.Delay),
             ["at"] = Wire.Moment(options.At),

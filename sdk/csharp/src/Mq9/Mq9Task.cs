@@ -713,7 +713,11 @@ public sealed partial class Mq9Task : IMq9Task
                 {
                     return status.State == TaskState.Completed
                         ? status
-                        : throw new TaskFailedException(status.Reason, status.State);
+                        : throw new TaskFailedException(status.Reason, status.State)
+                        {
+                            // The broker cannot redact the reason of a sealed task.
+                            IsDeliberate = !reply.Raised && !IsSealed,
+                        };
                 }
                 if (status.State == TaskState.InputRequired && !isQuestionLogged)
                 {

@@ -486,6 +486,9 @@ public sealed record AckOptions
     /// <summary>Messages that the broker stores in the same commit.</summary>
     public IReadOnlyList<SendItem>? Sends { get; init; }
 
+    /// <summary>Whether the reason of a release has the text of an exception.</summary>
+    internal bool? Raised { get; init; }
+
     internal string? Traceback { get; init; }
 }
 

@@ -464,6 +464,7 @@ internal sealed record TaskReply(
     WireSignal[]? UnreadSignals,
     long? QuestionId,
     bool Resumed,
+    bool Raised,
     long Steps,
     WireAnswered[]? Answers
 ) : Reply

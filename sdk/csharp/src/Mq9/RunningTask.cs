@@ -561,6 +561,7 @@ public sealed partial class RunningTask
         new($"subtask of {Wire.PublicAddress(mailAddress)} is {Words.Of(end.State)}: {end.Text}")
         {
             Origin = end,
+            IsDeliberate = end.IsDeliberate,
         };
 
     private object? ReadSnapshot()

@@ -294,7 +294,10 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
             var text = (failure as Mq9Exception)?.Text ?? Failures.Describe(failure);
             return new TaskFailedException(
                 $"the function has ended, but its result cannot be stored: {text}"
-            );
+            )
+            {
+                IsDeliberate = false,
+            };
         }
     }
 
@@ -332,6 +335,7 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
                     Delay = delay,
                     At = later.At,
                     Reason = reason,
+                    Raised = deferral.QuotesCause,
                 };
                 Log.Info(
                     $"message {message.MsgId} of {consumer.MailAddress} waits for {later.Delay}: {Wire.Reason(reason)}"

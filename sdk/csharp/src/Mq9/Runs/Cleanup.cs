@@ -152,6 +152,7 @@ internal sealed class Cleanup : IEnding
     private async Task<object?> RunStepsAsync()
     {
         List<string> problems = [];
+        var isDeliberate = true;
         foreach (var plan in Collecting.Cleanups)
         {
             try
@@ -163,6 +164,7 @@ internal sealed class Cleanup : IEnding
             catch (TaskFailedException failure)
             {
                 problems.Add($"{plan.Name}: {failure.Text}");
+                isDeliberate &= failure.IsDeliberate;
             }
         }
         problems.AddRange(
@@ -174,7 +176,10 @@ internal sealed class Cleanup : IEnding
             ? null
             : throw new TaskFailedException(
                 $"the clean-up is not complete: {string.Join("; ", problems)}"
-            );
+            )
+            {
+                IsDeliberate = isDeliberate,
+            };
     }
 
     /// <summary>A run that collects a clean-up only ends.</summary>

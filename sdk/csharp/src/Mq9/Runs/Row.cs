@@ -158,7 +158,8 @@ internal sealed record RowValue
     /// <summary>The result, as in <see cref="Message.Value"/>.</summary>
     public object? ToResult() => Bytes ? Result.GetBytesFromBase64() : Values.FromJson(Result);
 
-    public TaskFailedException ToFailure() => new(Reason ?? "", Words.ToState(State));
+    public TaskFailedException ToFailure(bool isDeliberate) =>
+        new(Reason ?? "", Words.ToState(State)) { IsDeliberate = isDeliberate };
 }
 
 internal sealed record WireRow(

@@ -104,7 +104,7 @@ internal sealed class RunEnd(Run run)
             ),
         };
         var reply = await link.SendUpdateAsync(
-                new() { ["pause"] = fields.WithoutNulls() },
+                new() { ["pause"] = fields.WithoutNulls(), ["raised"] = false },
                 stored: null,
                 files: null,
                 CancellationToken.None
@@ -169,13 +169,14 @@ internal sealed class RunEnd(Run run)
         )
         {
             var advice = call.Kind == Kind.Step ? "give the step Attempts" : "call it in a loop";
-            // The advice must fit, because the broker recognizes the error by it.
+            // The advice must fit into a reason.
             var cause = string.Concat(Failures.Describe(reason).EnumerateRunes().Take(200));
             var text =
                 $"{cause}; the function has reacted to this error of \"{call.Name}\", so it is final";
             throw new TaskFailedException($"{text}. To retry before catch or finally, {advice}")
             {
                 Origin = failure,
+                IsDeliberate = false,
             };
         }
     }

@@ -117,7 +117,7 @@ internal sealed class Step<T>(Run run, StepPlan plan, CancellationToken cancella
             return result;
         }
         return value.Unfit
-            ? throw new TaskFailedException(MisfitText(problem))
+            ? throw new TaskFailedException(MisfitText(problem)) { IsDeliberate = false }
             : await opened.PauseForTypeAsync<T>(MisfitText(problem)).ConfigureAwait(false);
     }
 
@@ -127,7 +127,7 @@ internal sealed class Step<T>(Run run, StepPlan plan, CancellationToken cancella
         var isOwnFinal = value.Exception?.Type == $"{typeof(TaskFailedException)}";
         if (value.Exception is null || (value.Reason is not null && !isOwnFinal))
         {
-            return value.ToFailure();
+            return value.ToFailure(isDeliberate: false);
         }
         try
         {
@@ -313,7 +313,9 @@ internal sealed class Step<T>(Run run, StepPlan plan, CancellationToken cancella
             return own;
         }
         var text = $"the step {plan.Name} has failed in try {number}: {Failures.Describe(reason)}";
-        return number >= plan.Options.Attempts ? new(text, reason) { IsOfLastTry = true } : null;
+        return number >= plan.Options.Attempts
+            ? new(text, reason) { IsOfLastTry = true, IsDeliberate = false }
+            : null;
     }
 
     /// <summary>The step is inside another one, or there is no task.</summary>

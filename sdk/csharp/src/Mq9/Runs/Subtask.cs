@@ -68,7 +68,8 @@ internal sealed class Subtask(Run run, Label? label, RunReply? receipt)
         await opened.ValueAsync().ConfigureAwait(false) switch
         {
             { Exception: { } late } => throw late.Restore(Values.Default),
-            { Reason: not null } failure => throw failure.ToFailure(),
+            // The broker has redacted the reason of a child.
+            { Reason: not null } failure => throw failure.ToFailure(isDeliberate: true),
             { Result.ValueKind: JsonValueKind.Undefined } => await FollowAsync(task, null, default)
                 .ConfigureAwait(false),
             var outcome => new(

@@ -31,12 +31,14 @@ internal sealed class TaskEnd(TaskLink link)
         try
         {
             var shown = isSealed ? nameof(TaskFailedException) : reason;
-            await EndAsync(failure.State, shown, isSealed ? reason ?? "" : null, traceback)
+            var secret = isSealed ? reason ?? "" : null;
+            await EndAsync(failure.State, shown, !failure.IsDeliberate, secret, traceback)
                 .ConfigureAwait(false);
         }
         catch (ForbiddenException refusal) when (refusal.Code == "POLICY_VIOLATION")
         {
-            await EndAsync(failure.State, refusal.Text, null, null).ConfigureAwait(false);
+            await EndAsync(failure.State, refusal.Text, isRaised: false, null, null)
+                .ConfigureAwait(false);
         }
     }
 
@@ -97,6 +99,7 @@ internal sealed class TaskEnd(TaskLink link)
     private Task EndAsync(
         TaskState state,
         string? reason,
+        bool isRaised,
         string? secretReason,
         string? traceback
     ) =>
@@ -106,6 +109,7 @@ internal sealed class TaskEnd(TaskLink link)
                 {
                     ["state"] = Words.Of(state),
                     ["reason"] = reason,
+                    ["raised"] = isRaised,
                     ["result"] = secretReason,
                     ["traceback"] = traceback,
                 },

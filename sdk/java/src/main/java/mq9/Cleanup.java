@@ -144,6 +144,7 @@ final class Cleanup implements Waits.Ending {
                         .toList()
                         .reversed();
         List<String> problems = new ArrayList<>();
+        boolean isRaised = false;
         for (Step.Plan plan : plans) {
             own.branches.current().last =
                     null; // it is no reaction to a failed one, which a retry must repeat
@@ -151,6 +152,7 @@ final class Cleanup implements Waits.Ending {
                 new Step(own, plan, Object.class).result();
             } catch (TaskFailed failure) {
                 problems.add(plan.name() + ": " + failure.text());
+                isRaised |= !failure.isDeliberate;
             }
         }
         for (String name : missing()) {
@@ -160,7 +162,8 @@ final class Cleanup implements Waits.Ending {
                             + ": its code has changed");
         }
         if (!problems.isEmpty()) {
-            throw new TaskFailed("the clean-up is not complete: " + String.join("; ", problems));
+            throw new TaskFailed("the clean-up is not complete: " + String.join("; ", problems))
+                    .raisedIf(isRaised);
         }
     }
 

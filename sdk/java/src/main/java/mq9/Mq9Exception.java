@@ -263,6 +263,9 @@ public abstract class Mq9Exception extends RuntimeException {
         /** {@code failed}, {@code rejected} or {@code canceled}. */
         final String state;
 
+        /** The reason has no text of an exception. A journal of release 0.11 lacks the field. */
+        boolean isDeliberate = true;
+
         /**
          * The task has failed.
          *
@@ -283,6 +286,12 @@ public abstract class Mq9Exception extends RuntimeException {
                     "TASK_FAILED",
                     reason == null || reason.isEmpty() ? "the task is " + state : reason);
             this.state = state;
+        }
+
+        /** Marks a reason that the client has made, and that can quote an exception. */
+        TaskFailed raisedIf(boolean isRaised) {
+            isDeliberate = !isRaised;
+            return this;
         }
 
         /**

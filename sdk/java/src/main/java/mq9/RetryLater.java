@@ -80,4 +80,16 @@ public final class RetryLater extends RuntimeException {
         AckOptions release = new AckOptions().outcome("release");
         return at == null || pause.isZero() ? release.delay(pause) : release.at(at);
     }
+
+    /** Whether the reason has the text of the exception that has caused the deferral. */
+    boolean quotesCause() {
+        Throwable cause = getCause();
+        if (cause == null || getMessage() == null) {
+            return false;
+        }
+        boolean isDeliberate =
+                cause instanceof Mq9Exception.TaskFailed failed && failed.isDeliberate;
+        String text = cause.getMessage();
+        return !isDeliberate && text != null && !text.isEmpty() && getMessage().contains(text);
+    }
 }

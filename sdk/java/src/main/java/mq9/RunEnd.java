@@ -136,14 +136,14 @@ final class RunEnd {
         Call call = causes.get(0);
         String advice =
                 call.kind.equals(Row.STEP) ? "give the step `attempts`" : "call it in a loop";
-        // The advice must fit, because the broker recognizes the error by it.
+        // The advice must fit into a reason.
         String text =
                 "%.200s".formatted(Wire.describe(reason))
                         + "; the function has reacted to this error of \""
                         + call.name
                         + "\", so it is final. To retry before `catch` or `finally`, "
                         + advice;
-        return new TaskFailed(text).initCause(failure);
+        return new TaskFailed(text).raisedIf(true).initCause(failure);
     }
 
     void pause(Mismatch mismatch) {
@@ -155,7 +155,9 @@ final class RunEnd {
         Connection.log(
                 "a task of " + run.link.address() + " is paused: " + mismatch.summary(), null);
         Map<String, String> fields = mismatch.pauseFields(run.link.isSealed());
-        if (!run.link.sendUpdate(Map.of("pause", fields), Map.of()).has("journal")) {
+        if (!run.link
+                .sendUpdate(Map.of("pause", fields, "raised", false), Map.of())
+                .has("journal")) {
             release = new RetryLater(PAUSE, mismatch.summary());
         }
         isPaused = true;

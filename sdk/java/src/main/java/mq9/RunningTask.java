@@ -670,7 +670,7 @@ public final class RunningTask {
                                 + failure.state()
                                 + ": "
                                 + failure.text());
-        own.initCause(failure);
+        own.raisedIf(!failure.isDeliberate).initCause(failure);
         return own;
     }
 

@@ -138,6 +138,7 @@ final class Step {
             throw Failures.<RuntimeException>rethrow(
                     isOfOtherClient
                             ? new TaskFailed(value.text("reason"), value.text("state"))
+                                    .raisedIf(true)
                             : failure);
         }
         parts.addAll(value.items("parts", Object.class));
@@ -154,7 +155,7 @@ final class Step {
                             + " does not have its type: "
                             + unfit.getMessage();
             if (value.flag(UNFIT)) {
-                throw new TaskFailed(problem);
+                throw new TaskFailed(problem).raisedIf(true);
             }
             return opened.pauseForType(problem);
         }
@@ -377,7 +378,7 @@ final class Step {
                                 + number
                                 + ": "
                                 + Wire.describe(reason));
-        last.initCause(reason);
+        last.raisedIf(true).initCause(reason);
         return last;
     }
 

@@ -656,17 +656,20 @@ public sealed class Task permits Subtask {
                             : WAIT; // the reply must arrive in time
             Map<String, Object> body =
                     Map.of("after", GENERATION_MAX, "limit", 0, "max_wait_ms", wait.toMillis());
-            TaskStatus status;
+            Fields reply;
             try {
-                status = status(follow(() -> get(client.until(end), wait, body), end));
+                reply = follow(() -> get(client.until(end), wait, body), end);
             } catch (Mq9Exception.UnavailableError outage) {
                 throw client.errorAtLimit(outage, start);
             }
+            TaskStatus status = status(reply);
             if (status.state().equals("completed")) {
                 return status;
             }
             if (status.hasEnded()) {
-                throw new Mq9Exception.TaskFailed(status.reason(), status.state());
+                // The broker cannot redact the reason of a sealed task.
+                throw new Mq9Exception.TaskFailed(status.reason(), status.state())
+                        .raisedIf(reply.flag("raised") || isSealed());
             }
             if (isLast) {
                 throw new Mq9Exception.RequestTimeout(

@@ -40,9 +40,10 @@ record TaskEnd(TaskLink link) {
         } catch (Mq9Exception.DeliveryLost | Mq9Exception.TaskEnded | Mq9Exception.Closed over) {
             throw over;
         } catch (Mq9Exception failure) {
-            throw new Mq9Exception.TaskFailed(NOT_STORED + failure.text());
+            throw new Mq9Exception.TaskFailed(NOT_STORED + failure.text()).raisedIf(true);
         } catch (IOException | UncheckedIOException unreadable) {
-            throw new Mq9Exception.TaskFailed(NOT_STORED + Wire.describe(unreadable));
+            throw new Mq9Exception.TaskFailed(NOT_STORED + Wire.describe(unreadable))
+                    .raisedIf(true);
         }
     }
 
@@ -103,6 +104,7 @@ record TaskEnd(TaskLink link) {
         String state = ENDS.contains(failure.state()) ? failure.state() : "failed";
         String reason = Wire.shortReason(failure.text());
         Map<String, Object> fields = new HashMap<>(Map.of("state", state, "reason", reason));
+        fields.put("raised", !failure.isDeliberate);
         if (link.isSealed()) { // only the caller gets the text
             fields.putAll(Map.of("reason", "TaskFailed", "result", reason));
         } else if (traceback != null) {
@@ -114,7 +116,14 @@ record TaskEnd(TaskLink link) {
             if (!refusal.code().equals(Mq9Exception.POLICY_VIOLATION)) {
                 throw refusal;
             }
-            end(Map.of("state", state, "reason", Wire.shortReason(refusal.text())));
+            end(
+                    Map.of(
+                            "state",
+                            state,
+                            "reason",
+                            Wire.shortReason(refusal.text()),
+                            "raised",
+                            false));
         }
     }
 

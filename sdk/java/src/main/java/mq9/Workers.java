@@ -352,7 +352,7 @@ final class Workers {
             String text = message.isSealed() ? "RetryLater" : later.getMessage();
             consumer.log(
                     "message " + message.msgId() + " waits for " + later.pause + ": " + text, null);
-            AckOptions release = later.release();
+            AckOptions release = later.release().set("raised", deferral.quotesCause());
             consumer.nack(message, text == null ? release : release.reason(text));
             return;
         }
