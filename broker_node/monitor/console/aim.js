@@ -20,9 +20,9 @@ dialog.addEventListener("close", () => (dialogEndMs = performance.now()));
 
 export const focusPage = () => main.focus({ preventScroll: true });
 
-/** Whether the person looks at a dialog, or has just done so, and therefore aims at nothing. */
+/** Whether the person looks at a dialog, or has just done so and has not returned to the page. */
 export const isBehindDialog = () =>
-  dialog.open || performance.now() - dialogEndMs < AFTER_DIALOG_MS;
+  dialog.open || (latest.ms < dialogEndMs && performance.now() - dialogEndMs < AFTER_DIALOG_MS);
 
 /** Wait until the pointer and the keys rest. */
 export async function calm() {
@@ -83,7 +83,8 @@ function restore(element, top) {
 /** The focus never goes to a control with another meaning: a key would start another action. */
 function refocus(element, meaning) {
   const controls = [...main.querySelectorAll(CONTROLS)];
-  const same = element.isConnected ? [element] : controls.filter((each) => meaningOf(each) === meaning);
+  const isSame = (each) => meaningOf(each) === meaning;
+  const same = element.isConnected ? [element] : controls.filter(isSame);
   if (same.length === 1) same[0].focus({ preventScroll: true });
   if (document.activeElement !== same[0]) focusPage();
 }

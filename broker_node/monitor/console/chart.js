@@ -6,6 +6,8 @@ const WIDTH = 1000; // of the drawing, which the browser stretches. The labels a
 const HEIGHT = 100;
 const TICK_S = { 600: 120, 3600: 900, 21600: 7200, 86400: 21600 }; // between two labels of the time, for each span
 
+const pointed = new Map(); // by title: how far along the chart the pointer is, so that a refresh keeps it
+
 const short = (number) =>
   number.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 3 });
 const timeOf = (seconds) =>
@@ -83,14 +85,23 @@ export function chart(title, { now, span_s: spanS, step_s: stepS, points }, seri
   };
   const pointAt = (time) =>
     points.findLast((point) => Math.abs(middle(point) - time) <= 2 * stepS && point.time <= time);
-  const onpointermove = (event) => {
-    const box = event.currentTarget.getBoundingClientRect();
-    const time = start + (spanS * (event.clientX - box.left)) / box.width;
+  const showPointed = () => {
+    if (!pointed.has(title)) return showValues(pointAt(now));
+    const time = start + spanS * pointed.get(title);
     showValues(pointAt(time), pointAt(time)?.time ?? time);
   };
-  const onpointerleave = () => showValues(pointAt(now));
+  const onpointermove = ({ currentTarget, clientX }) => {
+    const box = currentTarget.getBoundingClientRect();
+    pointed.set(title, (clientX - box.left) / box.width);
+    showPointed();
+  };
+  const onpointerleave = () => {
+    pointed.delete(title);
+    showPointed();
+  };
   set(drawing, { onpointermove, onpointerleave });
-  onpointerleave();
+  if (!document.querySelector(".plot svg:hover")) pointed.clear();
+  showPointed();
 
   const timeLabels = times.map((time) => {
     const label = h("span", timeOf(time));

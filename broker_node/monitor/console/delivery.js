@@ -114,16 +114,17 @@ function keyTable(address, open) {
   return [hint, table(["Key", "#Running tasks", "#Waiting tasks"], rows)];
 }
 
-function outcomeView(address, { problem, runs, last_task: task, last_state: state }) {
+function outcomeView({ mail_address: address, problem, runs, last_task: task, last_state: state }) {
   if (problem) return h("span.problem", problem);
   if (state) return link(badge(state), ["task", address, task]);
-  return runs ? "sent" : "–";
+  return runs ? "sent" : null;
 }
 
 const idOf = ({ mail_address: address, name }) => `${address} ${name}`;
 
 function whenText({ cron, every, timezone }) {
-  if (cron) return [cron, h("div.hint", `in the schedule's zone, ${timezone || "UTC"}`)];
+  const zone = h("div.hint", `in the schedule's zone, ${timezone || "UTC"}`);
+  if (cron) return h("div", cron, zone);
   return every ? `every ${seconds(every)}` : "once";
 }
 
@@ -162,9 +163,10 @@ function ownRuns() {
   return runsByLogin.get(client.credentials);
 }
 
-function ownRunView(schedule) {
-  const target = ownRuns().get(idOf(schedule));
-  return target && h("div", link("See the task of your run", target));
+function outcomesView(schedule) {
+  const [outcome, target] = [outcomeView(schedule), ownRuns().get(idOf(schedule))];
+  if (!target) return outcome ?? "–";
+  return h("div", outcome, h("div", link("See the task of your run", target)));
 }
 
 function scheduleTable(schedules, refresh, withMailbox = false) {
@@ -176,7 +178,7 @@ function scheduleTable(schedules, refresh, withMailbox = false) {
     whenText(each),
     nextRunView(each),
     each.last_ms ? ago(each.last_ms) : "–",
-    [outcomeView(each.mail_address, each), ownRunView(each)],
+    outcomesView(each),
     h("div", count(each.runs), each.skipped > 0 && h("div.hint", `${count(each.skipped)} skipped`)),
     h("div.actions", runButton(each, refresh), pauseButton(each, refresh)),
   ]);

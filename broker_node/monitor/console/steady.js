@@ -18,6 +18,7 @@ let tabOrder = null; // as it was before a change: {meanings, focus, focusIndex,
 let pointer = null; // of the mouse
 let focused = null; // the control that had the focus last, even if it has left the page
 let used = null; // the control that has acted last
+let clicked = null; // the control that has got the latest single click
 let input = null; // the latest event of the person
 
 const isInside = (point, box) =>
@@ -70,7 +71,8 @@ function noteTabOrder(before) {
   const isUnchanged = String(meanings) === String([...seen.values()].map((each) => each.meaning));
   if (isUnchanged) return;
   const focusIndex = [...before.keys()].indexOf(focused);
-  const isFocusLost = document.activeElement === main || document.activeElement === document.body;
+  const isFocusLost = [main, document.body].includes(document.activeElement);
+  if (isFocusLost && seen.has(focused)) return; // the person has left the control on purpose
   const untilMs = isFocusLost ? Infinity : performance.now() + NOTICE_MS;
   const isPending = tabOrder !== null && performance.now() < tabOrder.untilMs;
   const focus = isFocusLost ? null : document.activeElement;
@@ -117,17 +119,26 @@ function onClick(event) {
   input = event;
   const control = event.target.closest(ACTING);
   if (!control) return;
-  // The first click of a double click has gone to something else, or has opened this page.
-  const isStray = event.detail > 1 && control !== used;
   const refusal = refusalOf(event, control);
-  used = refusal || isStray ? null : control;
+  used = refusal ? null : control;
   if (event.isTrusted) tabOrder = null;
-  if (used) return;
-  event.preventDefault();
-  event.stopImmediatePropagation();
   if (!refusal) return;
+  stop(event);
   if (refusal === MOVED) forgetChanges();
   notify(refusal);
+}
+
+function stop(event) {
+  event.preventDefault();
+  event.stopImmediatePropagation();
+}
+
+/** The first click of a double click can open a page or a dialog, or be refused. The second is void. */
+function onAnyClick(event) {
+  const control = event.target.closest(ACTING);
+  const isRepeated = control === clicked && (control === used || !main.contains(control));
+  if (event.detail === 1) clicked = control;
+  if (event.detail > 1 && control && !isRepeated) stop(event);
 }
 
 const observer = new MutationObserver(onChange);
@@ -137,19 +148,19 @@ observer.observe(main, {
   characterData: true,
   attributeFilter: ["hidden"],
 });
+document.addEventListener("click", onAnyClick, true);
 main.addEventListener("click", onClick, true);
-main.addEventListener("focusin", ({ target }) => (focused = target));
+main.addEventListener("focusin", ({ target }) => target !== main && (focused = target));
 for (const type of ["input", "change", "toggle"])
   main.addEventListener(type, (event) => ((input = event), look(true)), true);
 addEventListener("pointermove", ({ pointerType, clientX: x, clientY: y }) => {
   pointer = pointerType === "touch" ? null : { x, y };
   for (const place of vacated) place.isUnderPointer &&= isInside({ x, y }, place.box);
 });
+addEventListener("pointerdown", () => (tabOrder = null)); // the pointer sets the focus anew
 addEventListener("resize", () => look(true));
 addEventListener("scroll", () => {
   if (scrollY === seenScrollY) return; // the console has scrolled, to keep something in its place
   vacated = [];
   look(true);
 });
-
-export const isAimed = () => true; // TEMPORARY
