@@ -51,7 +51,7 @@ function isInWindow(element) {
   return bottom > 0 && top < innerHeight;
 }
 
-/** The controls and rows under the pointer and with the focus. The latest input decides the order. */
+/** The controls and rows under the pointer and with the focus, the latest first. */
 export function aimedAt() {
   if (isBehindDialog() || performance.now() - latest.ms > AIM_MS) return [];
   const targets = `:is(${CONTROLS}, [data-key])`;

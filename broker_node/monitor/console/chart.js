@@ -6,7 +6,7 @@ const WIDTH = 1000; // of the drawing, which the browser stretches. The labels a
 const HEIGHT = 100;
 const TICK_S = { 600: 120, 3600: 900, 21600: 7200, 86400: 21600 }; // between two labels of the time, for each span
 
-const pointed = new Map(); // by title: how far along the chart the pointer is, so that a refresh keeps it
+const pointed = new Map(); // by title: how far along the chart the pointer is; it outlasts a refresh
 
 const short = (number) =>
   number.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 3 });

@@ -139,9 +139,10 @@ function runButton(schedule, refresh) {
     const { task, quarantined } = await client.request(`SCHEDULE.RUN.${address}`, { name });
     const target = task ? ["task", address, task] : null;
     ownRuns().set(idOf(schedule), target);
+    const mailbox = link("See the mailbox", ["mailbox", address]);
     if (quarantined) notify("The content policy quarantined the message for review.");
     else if (task) notify([`“${name}” has opened a task. `, link("See the task", target)]);
-    else notify([`“${name}” has sent its message. `, link("See the mailbox", ["mailbox", address])]);
+    else notify([`“${name}” has sent its message. `, mailbox]);
     refresh();
   };
   const text = `“${name}” sends its message once, in addition to its scheduled runs.`;
@@ -157,7 +158,7 @@ function pauseButton({ mail_address: address, name, paused }, refresh) {
   });
 }
 
-/** By schedule: the page of the task that “Run now” has opened in this tab. The broker keeps only scheduled runs. */
+/** By schedule: the task that “Run now” has opened here. The broker keeps only scheduled runs. */
 function ownRuns() {
   if (!runsByLogin.has(client.credentials)) runsByLogin.set(client.credentials, new Map());
   return runsByLogin.get(client.credentials);

@@ -1,5 +1,5 @@
-// Makes the page look like a new drawing of it, and keeps the elements that stand for the same thing.
-// They hold what the person has done: the focus, typed text, check boxes, opened details, scrolling.
+// Turns the page into a new drawing of it. Elements that stand for the same thing stay, and with
+// them the focus, typed text, check boxes, opened details and scrolling.
 //
 // Two elements stand for the same thing if they have the same key, or else the same place in the
 // arguments of `h`. A link or a button must also have the same label.
@@ -29,7 +29,7 @@ export function keyed(element, key) {
   return element;
 }
 
-/** An element whose handlers use its own children. It stays as it is until it is drawn differently. */
+/** An element whose handlers use its own children. It stays until it is drawn differently. */
 export function whole(element) {
   element.dataset.whole = "";
   return element;
@@ -57,10 +57,17 @@ export function fillOnOpen(details, content) {
   return details;
 }
 
-/** For an element that depends on what the person has done to others, such as a count of check boxes. */
+/** For an element that depends on the state of others, such as a count of check boxes. */
 export function afterMerge(element, callback) {
   callbacks.set(element, callback);
   return element;
+}
+
+/** The keys of the rows that the person has selected or opened. A list must keep these. */
+export function keysInUse() {
+  const inUse = "[data-key]:is(details[open], :has(input:checked, details[open]))";
+  const rows = document.querySelectorAll(`main:not([inert]) ${inUse}`);
+  return new Set([...rows].map((each) => each.dataset.key));
 }
 
 /** Give `element` the children of `drawing`, which is used up. */
@@ -113,7 +120,7 @@ function mergeNode(old, next, round) {
   return true;
 }
 
-/** A form is drawn with its draft, so a difference in its markup does not show that it is outdated. */
+/** A form is drawn with its draft, so other markup does not show that it is outdated. */
 const isInUse = (element) =>
   element.matches("form") && (edited.has(element) || "key" in element.dataset);
 
@@ -122,7 +129,7 @@ function mergeAttributes(old, next) {
     const value = next.getAttribute(name);
     if (name === "open" || value === old.getAttribute(name)) continue;
     if (value === null) old.removeAttribute(name);
-    else if (name === "style") old.style.cssText = value; // the security policy refuses the attribute
+    else if (name === "style") old.style.cssText = value; // the policy refuses the attribute
     else old.setAttribute(name, value);
   }
 }
@@ -137,7 +144,7 @@ export function noteDrawings(node) {
 
 const isGone = (node) => node instanceof Element && node.classList.contains("gone");
 
-/** A thing that the person is about to act on stays for a while, so that no other gets the click. */
+/** A thing that the person aims at stays for a while, so that no other gets the click. */
 function retire(node, wanted, { aimed }) {
   const isAimedAt = aimed.includes(node) && node.querySelector(ACTING) !== null;
   if (!isAimedAt && !isGone(node)) return node.remove();

@@ -5,7 +5,7 @@
 //   refresh()           draw the page anew, after an action
 //   follow(update)      for a page with a state of its own: call `update` in place of the page
 //   update()            do at once what the timer does
-//   part(name, create)  a costly element. `create(follow)` makes it once, and it gets a slower timer
+//   part(name, create)  a costly element. `create(follow)` makes it once; its timer is slower
 //   isShown()           false once the page has been left, or drawn anew
 import { calm, closeGaps, steadily } from "./aim.js";
 import { keyed, merge, noteDrawings, standIn } from "./merge.js";
@@ -140,7 +140,7 @@ class Visit {
     return part;
   }
 
-  /** A page that follows its own state writes into its own elements, so these must be in the page. */
+  /** A page that follows its own state writes into its own elements, so these must be shown. */
   #show(drawing, isSamePage) {
     main.inert = false;
     if (!page.isConnected) main.replaceChildren(page, status);
@@ -154,7 +154,7 @@ class Visit {
     if (!this.isShown()) return;
     if (this.#hasFailed) return this.#source.redraw();
     const drawing = await this.#draw();
-    await new Promise((resolve) => setTimeout(resolve)); // known names of mailboxes fill themselves in
+    await new Promise((resolve) => setTimeout(resolve)); // known mailbox names fill themselves in
     if (this.isShown()) this.#show(drawing, true);
   }
 

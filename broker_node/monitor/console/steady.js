@@ -30,7 +30,7 @@ function forgetChanges() {
   tabOrder = null;
 }
 
-/** `isExpected`: the person has caused the change, for example by scrolling or by opening a page. */
+/** `isExpected`: the person has caused the change, as by scrolling or by opening a page. */
 function look(isExpected) {
   const before = seen;
   const controls = [...main.querySelectorAll(CONTROLS)].filter((each) => each.checkVisibility());
@@ -107,7 +107,7 @@ function isPointerMisled(control, { clientX: x, clientY: y }) {
   );
 }
 
-/** Why this click must not act; null if it may. A key has `detail` 0, like the click of a script. */
+/** Why this click must not act; null if it may. A key has `detail` 0, like a script's click. */
 function refusalOf(event, control) {
   if (control.closest(".gone")) return GONE;
   if (event.detail > 0) return isPointerMisled(control, event) ? MOVED : null;
@@ -133,7 +133,7 @@ function stop(event) {
   event.stopImmediatePropagation();
 }
 
-/** The first click of a double click can open a page or a dialog, or be refused. The second is void. */
+/** If the first click of a double click opens something, or is refused, the second is void. */
 function onAnyClick(event) {
   const control = event.target.closest(ACTING);
   const isRepeated = control === clicked && (control === used || !main.contains(control));

@@ -4,7 +4,7 @@ import { fillOnOpen, keyed, merge, noteSlot, whole } from "./merge.js";
 import { timeText } from "./time.js";
 
 export { focusPage } from "./aim.js";
-export { afterMerge, keyed, onPage, whole } from "./merge.js";
+export { afterMerge, keyed, keysInUse, onPage, whole } from "./merge.js";
 
 // Characters that a reader cannot see, or that change the direction of the text around them.
 // An emoji keeps the selector of its colored form.

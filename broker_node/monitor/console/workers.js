@@ -39,14 +39,14 @@ export async function workers({ parts: [text = "", after = ""] }) {
 
 const folded = (text) => text.normalize().toLowerCase();
 
-/** The workers of a mailbox that have `text` in their name, or in that of their agent or mailbox. */
+/** The workers of a mailbox that have `text` in their name, or in their agent's or mailbox's. */
 function matching({ workers: all = [], agent = "", mail_address: address }, text) {
   const has = (name, part = text) => folded(name).includes(folded(part));
   if (has(agent) || has(address, addressPart(text))) return all;
   return all.filter((each) => has(each.name ?? ""));
 }
 
-/** The next mailboxes with their workers. A search reads on until it has a match, or reaches a limit. */
+/** The next mailboxes with their workers. A search reads on to a match, or to a limit. */
 async function findWorkers(text, after) {
   const found = { mailboxes: [], next: after };
   for (let pages = 0; pages < SEARCHED_PAGES_MAX; pages++) {
