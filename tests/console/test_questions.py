@@ -94,14 +94,14 @@ def test_keys_for_an_answered_question_reach_no_other(
     tab.run(f"{control('Yes')}.focus()")
     places = boxes(tab)
     answer(rita, first, False)
-    see_in_first_card(tab, "Answered “No” by rita")
+    see_in_first_card(tab, "Answered by rita: “No”")
     assert boxes(tab) == places
     press_on(tab)
     assert len(open_questions(boss, second)) == 1
 
     for key in ("Tab", "Tab", "Tab", "Tab", "Enter"):  # Yes, No, the link, and the next Yes
         tab.press(key)
-    see(tab, "Answered “Yes” by boss")
+    see(tab, "Answered by boss: “Yes”")
     tab.run(click("Hide the closed questions"))
     assert boxes(tab) == []
 
@@ -137,7 +137,7 @@ def test_next_question_of_a_task_gets_its_own_card(
     places = boxes(tab)
     answer(rita, task, True)
     update(boss, take(boss), "input-required", event="Refund 5000?", ask={"type": "boolean"})
-    see_in_first_card(tab, "Answered “Yes” by rita")
+    see_in_first_card(tab, "Answered by rita: “Yes”")
     see(tab, "Refund 5000?")
     assert boxes(tab)[:1] == places
     tab.press("Enter")
@@ -155,12 +155,12 @@ def test_card_says_why_nobody_has_answered(tab: Browser, boss: RawClient) -> Non
         checked_command(boss, f"TASK.CANCEL.{BOX}.{task}")
     checked_command(boss, f"TASK.DELETE.{BOX}.{deleted}")
     see(tab, "without an answer: canceled", "has been removed", "has expired")
-    see(tab, "Answered “No” by the default")
+    see(tab, "the default, at the deadline: “No”")
     assert (boxes(tab), tab.run(OFFERED)) == (places, [])
 
 
 @pytest.mark.parametrize(
-    ("user", "outcome"), [("boss", "“No” by boss"), ("rita", "Answered by boss")]
+    ("user", "outcome"), [("boss", "by boss: “No”"), ("rita", "Answered by boss")]
 )
 def test_subtask_keeps_its_card(
     tab: Browser, boss: RawClient, server: ServerProcess, user: str, outcome: str
@@ -185,7 +185,7 @@ def test_held_key_answers_nothing(tab: Browser, boss: RawClient) -> None:
     tab.call("Input.dispatchKeyEvent", type="keyDown", **held)
     tab.press("Tab")
     tab.press("Enter")
-    see(tab, "Answered “No” by boss")
+    see(tab, "Answered by boss: “No”")
     assert not open_questions(boss, task)
 
 
@@ -198,7 +198,7 @@ def test_late_answer_says_who_was_first(tab: Browser, boss: RawClient, rita: Raw
     update(boss, take(boss), "completed")
     tab.run(confirm())
     tab.wait_for("dialog.innerText.includes('had no effect: rita has answered first')")
-    see(tab, "Your answer had no effect. Answered “Monday” by rita")
+    see(tab, "Your answer had no effect. Answered by rita: “Monday”")
     tab.press("Escape")
     tab.wait_for("document.activeElement.closest('.sent')")
 
@@ -225,8 +225,8 @@ def test_page_of_an_answered_question_shows_both(
     log_in(tab, server, "rita", f"question/{BOX}/{task}")
     see(tab, "no open question")
     newer, older = tab.run("[...main.querySelectorAll('.closed')].map((each) => each.innerText)")
-    assert all(each in older for each in ("Which day?", "“Monday” by boss"))
-    assert all(each in newer for each in ("Really?", "“Yes” by rita"))
+    assert all(each in older for each in ("Which day?", "by boss: “Monday”"))
+    assert all(each in newer for each in ("Really?", "by rita: “Yes”"))
 
 
 @pytest.mark.parametrize(
@@ -271,4 +271,4 @@ tom may send letters.in
     see(chromium, "1 thing needs your attention", "1 question waits for your answer")
     chromium.run(click("Open the inbox"))
     chromium.wait_for(click("Yes"))
-    see(chromium, "Answered “Yes” by tom")
+    see(chromium, "Answered by tom: “Yes”")

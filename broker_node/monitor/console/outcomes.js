@@ -106,8 +106,9 @@ export async function readOutcome(address, question) {
     if (!asker) return UNKNOWN;
     if (!question.node) return await outcomeAt(address, question.task, question);
     // Only the receivers of its mailbox learn the id of a subtask, which can also be gone.
-    const own = asker.task && outcomeAt(asker.mail_address, asker.task, question);
-    return (await own?.catch(unlessUnreadable)) ?? (await outcomeAtAncestor(address, question, asker));
+    const reading = asker.task && outcomeAt(asker.mail_address, asker.task, question);
+    const own = await reading?.catch(unlessUnreadable);
+    return own ?? (await outcomeAtAncestor(address, question, asker));
   } catch (failure) {
     if (failure.code in UNREADABLE) return UNREADABLE[failure.code];
     throw failure;
@@ -147,10 +148,10 @@ function answerText(message) {
 /** One line that says who has answered what, or why nobody has. */
 export function outcomeView({ text, record, message, mayBeOfLater }, charsMax = ANSWER_CHARS) {
   if (!record) return text;
-  const author = [authorView(record), `, ${timeText(record.time_ms)}.`];
-  if (mayBeOfLater) return ["Closed. The subtask got its next answer from ", author];
-  if (!message) return ["Answered by ", author];
+  const [author, time] = [authorView(record), `, ${timeText(record.time_ms)}.`];
+  if (mayBeOfLater) return ["Closed. The subtask got its next answer from ", author, time];
+  if (!message) return ["Answered by ", author, time];
   const characters = [...answerText(message)];
   const answer = [characters.slice(0, charsMax).join(""), characters.length > charsMax && " …"];
-  return ["Answered “", h("bdi", answer), "” by ", author];
+  return ["Answered by ", author, ": “", h("bdi", answer), "”", time];
 }
