@@ -1,7 +1,7 @@
 // The fields for the parts of a JSON Schema. A *control* has:
 //
 //   view             its element
-//   read()           its value, or undefined if that is left out. It throws if the value does not fit
+//   read()           its value, or undefined if that is left out; throws if it does not fit
 //   present()        the same without any check, for a form that is half filled in
 //   entry()          what the person has typed and ticked, as plain JSON without passwords
 //   restore(entry)   shows that again
@@ -53,8 +53,8 @@ function withoutNull(schema, root) {
 }
 
 /**
- * The control for a part of the schema. `place.preset` fills it in. Without one, it shows its default,
- * unless `place.isAsGiven`: then the person has left it out.
+ * The control for a part of the schema. `place.preset` fills it in. Without one, it shows its
+ * default, unless `place.isAsGiven`: then the person has left it out.
  */
 export function control(part, place) {
   const { form, label, isRequired } = place;
@@ -89,7 +89,11 @@ export function control(part, place) {
 /** The agent uses a default that nobody can see only if the person asks for it. */
 function withHiddenDefault(inner, label) {
   const show = (isLeftOut) => (inner.view.hidden = box.checked = isLeftOut);
-  const { view, box } = checkbox(`Let the agent choose ${label}: its default is not shown`, false, show);
+  const { view, box } = checkbox(
+    `Let the agent choose ${label}: its default is not shown`,
+    false,
+    show,
+  );
   return {
     view: h("div", inner.view, view),
     read: () => (box.checked ? undefined : inner.read()),
@@ -116,7 +120,8 @@ function inputControl(input, schema, place, { read, property = "value" }) {
   const { label, name, empty } = place;
   set(input, { name: name || "answer", "aria-required": Boolean(empty.needsValue) });
   const title = h("span", label, !empty.needsValue && " (optional)");
-  // A field cannot show hidden characters, which a default of the agent can contain. This line does.
+  // A field cannot show hidden characters, which a default of the agent can contain. This line
+  // does.
   const codes = h("span.hint");
   const showCodes = () =>
     codes.replaceChildren(...(hasHiddenCharacters(input.value) ? [h("span", input.value)] : []));

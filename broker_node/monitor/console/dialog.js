@@ -1,4 +1,5 @@
-// The dialog that asks before an action, the fields of its forms, and the notice that reports an outcome.
+// The dialog that asks before an action, the fields of its forms, and the notice that reports an
+// outcome.
 import { draftIn, keepTyped, saveDrafts } from "./drafts.js";
 import { withoutPatterns } from "./patterns.js";
 import { button, focusPage, h, set } from "./ui.js";
@@ -22,7 +23,10 @@ export function notify(text) {
   notify.timer = setTimeout(() => (notice.hidden = true), 6000);
 }
 
-/** A field of a form with its label. An option is a text, or [text, value]. A field can bring its own `view`. */
+/**
+ * A field of a form with its label. An option is a text, or [text, value]. A field can bring its
+ * own `view`.
+ */
 export function fieldView({ view, label, kind = "input", options = [], target: _, ...properties }) {
   if (view) return view;
   if (properties.type === "hidden") return set(h(kind), properties);
@@ -32,7 +36,10 @@ export function fieldView({ view, label, kind = "input", options = [], target: _
   return h("label", label, set(h(kind, choices), properties));
 }
 
-/** The values of a form by name. A field with its own view has `read`, which throws if its value is invalid. */
+/**
+ * The values of a form by name. A field with its own view has `read`, which throws if its value is
+ * invalid.
+ */
 export function formValues(form, fields) {
   const own = fields.filter((each) => each.read).map((each) => [each.name, each.read()]);
   return Object.fromEntries([...new FormData(form), ...own]);

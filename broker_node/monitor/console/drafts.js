@@ -1,5 +1,6 @@
-// What a person has typed and not sent. It is in the storage of the tab, so it outlasts a reload and the
-// way to the provider of a login. A draft belongs to one user and one target, and has no password.
+// What a person has typed and not sent. It is in the storage of the tab, so it outlasts a reload
+// and the way to the provider of a login. A draft belongs to one user and one target, and has no
+// password.
 import { button, h } from "./ui.js";
 
 const STORED = "mq9.drafts";
@@ -9,16 +10,21 @@ const DRAFTS_MAX = 50; // the oldest give way
 
 const inForms = new WeakMap(); // by form: its Draft
 let owners = 0; // counts the changes of the owner, so that a form of an earlier one stores nothing
-let drafts = new Map(JSON.parse(sessionStorage.getItem(STORED) ?? "[]")); // by target, the oldest first
+// By user and target, the oldest first.
+let drafts = new Map(JSON.parse(sessionStorage.getItem(STORED) ?? "[]"));
 
-/** After each login: keep the drafts only if they are this user's. `id` is unique among all tenants. */
+/**
+ * After each login: keep the drafts only if they are this user's. `id` is unique among all tenants.
+ */
 export function useDraftsOf(id) {
   if (sessionStorage.getItem(STORED_OWNER) !== id) dropDrafts();
   sessionStorage.setItem(STORED_OWNER, id);
   sessionStorage.setItem(STORED_USER, id);
 }
 
-/** When a login expires: its drafts wait for their owner, and a visitor without a login sees none. */
+/**
+ * When a login expires: its drafts wait for their owner, and a visitor without a login sees none.
+ */
 export function putDraftsAside() {
   saveDrafts();
   sessionStorage.removeItem(STORED_USER);
@@ -51,7 +57,10 @@ class Draft {
   #untouched;
   #saved;
 
-  /** `parts`: [{name, schema, entry, restore}, ...]. `entry` returns plain JSON, which `restore` takes. */
+  /**
+   * `parts`: [{name, schema, entry, restore}, ...]. `entry` returns plain JSON, which `restore`
+   * takes.
+   */
   constructor(target, parts) {
     const user = sessionStorage.getItem(STORED_USER);
     this.#key = JSON.stringify([user, target, parts.map(({ name, schema }) => [name, schema])]);

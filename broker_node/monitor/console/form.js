@@ -109,7 +109,8 @@ class SchemaForm {
       withDigitsKept(each, this.#root, this.#root),
     );
     const lost = lostPart(given, shown, [this.#label]);
-    if (lost) throw new Error(`The fields cannot show ${lost.join(" › ")}. Change it, or send the JSON.`);
+    if (lost)
+      throw new Error(`The fields cannot show ${lost.join(" › ")}. Change it, or send the JSON.`);
     this.#replaceFields(fields);
   }
 
@@ -130,7 +131,10 @@ class SchemaForm {
   }
 }
 
-/** The path of the first part of `given` that `shown` lacks, if there is one. An empty part loses nothing. */
+/**
+ * The path of the first part of `given` that `shown` lacks, if there is one. An empty part loses
+ * nothing.
+ */
 function lostPart(given, shown, path) {
   const isEmpty = given === undefined || given === null || given === "";
   if (isEmpty || isSame(given, shown)) return undefined;

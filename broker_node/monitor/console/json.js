@@ -56,7 +56,10 @@ export function jsonText(value, indent) {
 export const plain = (value) => (typeof value === "string" ? value : jsonText(value));
 export const labelOf = (value) => (value === true ? "Yes" : value === false ? "No" : plain(value));
 
-/** A text has quotes only if it could be taken for another value, such as "25", "null" or an empty one. */
+/**
+ * A text has quotes only if it could be taken for another value, such as "25", "null" or an empty
+ * one.
+ */
 export function valueText(value) {
   const isPlainText =
     typeof value === "string" &&

@@ -1,4 +1,5 @@
-// The patterns and formats of texts. A regular expression tells a person nothing, so no error shows one.
+// The patterns and formats of texts. A regular expression tells a person nothing, so no error shows
+// one.
 import { listIn, partsOf } from "./schema.js";
 
 const IN_WORDS = "the required format";
@@ -18,16 +19,20 @@ const FORMATS = {
 
 const isText = (value) => typeof value === "string" && value !== "";
 const formatOf = ({ format }) => (isText(format) && FORMATS[format]) || [];
+const ownExampleOf = (schema) => listIn(schema.examples).find(isText);
 
 export const hasFormat = (schema) => formatOf(schema).length > 0;
-export const exampleOf = (schema) => listIn(schema.examples).find(isText) ?? formatOf(schema)[0] ?? "";
+export const exampleOf = (schema) => ownExampleOf(schema) ?? formatOf(schema)[0] ?? "";
 
-/** Why a text lacks the format or the pattern of its schema, such as "must look like 12.50"; or "". */
+/**
+ * Why a text lacks the format or the pattern of its schema, such as "must look like 12.50"; or "".
+ */
 export function formatProblem(text, schema) {
   const [, shape] = formatOf(schema);
-  const fits = (shape?.test(text) ?? true) && (!isText(schema.pattern) || matches(text, schema.pattern));
-  if (fits) return "";
-  return exampleOf(schema) ? `must look like ${exampleOf(schema)}` : `does not have ${IN_WORDS}`;
+  if (shape && !shape.test(text)) return `must look like ${exampleOf(schema)}`;
+  if (!isText(schema.pattern) || matches(text, schema.pattern)) return "";
+  const example = ownExampleOf(schema); // that of the format may not fit the pattern
+  return example ? `must look like ${example}` : `does not have ${IN_WORDS}`;
 }
 
 /** Languages differ in their patterns, so a value that is written as JSON is not matched. */
@@ -41,12 +46,16 @@ function matches(text, pattern) {
   }
 }
 
-/** An error of an agent or a broker, with words in place of patterns. With the `schema` of the form, it finds them in any wording. */
+/**
+ * An error of an agent or a broker, with words in place of patterns. With the `schema` of the form,
+ * it finds them in any wording.
+ */
 export function withoutPatterns(error, schema) {
+  // A pattern that is a mere word can be part of the sentence. A quotation can double backslashes.
   const patterns = partsOf(schema, schema)
     .map((each) => each.pattern)
-    .filter((each) => isText(each) && /[\\^$*+?[{(|]/.test(each)) // a mere word can be part of the sentence
-    .flatMap((each) => [each.replaceAll("\\", "\\\\"), each]) // a quotation can double the backslashes
+    .filter((each) => isText(each) && /[\\^$*+?[{(|]/.test(each))
+    .flatMap((each) => [each.replaceAll("\\", "\\\\"), each])
     .toSorted((one, other) => other.length - one.length);
   const mark = "\u{fffc}";
   return patterns

@@ -1,4 +1,5 @@
-// Reads a JSON Schema, and says why a value does not fit it. Unknown keywords accept everything: the agent has the last word.
+// Reads a JSON Schema, and says why a value does not fit it. Unknown keywords accept everything:
+// the agent has the last word.
 import { isExactNumber, jsonText, parseJson } from "./json.js";
 import { plural } from "./ui.js";
 
@@ -86,7 +87,8 @@ function schemaFor(value, part, root) {
 
 /**
  * The value in the form in which its numbers arrive as they were typed. Most readers of JSON make
- * 5.1 of 5.10, so such a number becomes a text where the schema takes both, as that of a decimal does.
+ * 5.1 of 5.10, so such a number becomes a text where the schema takes both, as that of a decimal
+ * does.
  */
 export function withDigitsKept(value, part, root, depth = 0) {
   if (isExactNumber(value)) return numberAsSent(value, alternativesOf(part, root), root);
@@ -106,10 +108,14 @@ function numberAsSent(number, alternatives, root) {
   return takes("integer", number) ? normalized(number) : number;
 }
 
-/** The schema has a default that it does not show: one that the agent computes, or keeps to itself. */
+/**
+ * The schema has a default that it does not show: one that the agent computes, or keeps to itself.
+ */
 export const hasHiddenDefault = (schema) => schema["x-mq9-hidden-default"] === true;
 
-/** [[name, schema], ...] for the fields that a value lacks, and for which the agent has a default. */
+/**
+ * [[name, schema], ...] for the fields that a value lacks, and for which the agent has a default.
+ */
 export function defaultedIn(value, part, root, path = []) {
   if (path.length > DEPTH_MAX || !(Array.isArray(value) || isObject(value))) return [];
   const schema = schemaFor(value, part, root);
