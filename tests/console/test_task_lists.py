@@ -8,7 +8,15 @@ import pytest
 
 from tests.broker.console_tasks import BOX, DOCUMENT, boss, see, submit, tab, take, update
 from tests.support.browser import Browser
-from tests.support.console import checked_command, click, confirm, control, refresh, text_has
+from tests.support.console import (
+    checked_command,
+    click,
+    confirm,
+    control,
+    fill_in,
+    refresh,
+    text_has,
+)
 from tests.support.raw import RawClient
 
 __all__ = ["DOCUMENT", "boss", "tab"]  # fixtures, and the access document of `server`
@@ -16,6 +24,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.server(monitor_port=0)]
 
 PAUSE = {"reason": "amount differs", "expected": "charge", "actual": "bill", "call": "c"}
 LISTED = "[...document.querySelectorAll('.selectable a')].map(each => each.innerText).sort().join()"
+# The pause after a task at 0.01 tasks per second ends only when the test calls it.
+HOLD_PAUSES = """{
+    const start = window.setTimeout;
+    window.pauses = [];
+    window.setTimeout = (end, ms) => (ms === 100_000 ? pauses.push(end) : start(end, ms));
+}"""
 
 
 def states(boss: RawClient, address: str = BOX) -> dict[str, int]:
@@ -109,6 +123,20 @@ def test_report_says_that_a_colleague_acted_first(
     tab.run(confirm())
     see_report(tab, "1 task canceled.", "1 not canceled: somebody else acted first (boss)")
     assert states(boss)["canceled"] == 2
+
+
+def test_rate_delays_the_next_mailbox_but_not_the_report(tab: Browser, boss: RawClient) -> None:
+    checked_command(boss, "MAILBOX.CREATE", {"name": "other"})
+    for address in (BOX, "other"):
+        checked_command(boss, f"MSG.SEND.{address}", b"x", mq9_task="new")
+    tab.run("location.hash = '#/tasks//open'")
+    open_dialog(tab, "Cancel all", "Cancel 2 tasks")
+    tab.run(HOLD_PAUSES)
+    tab.run(f"{fill_in('rate', '0.01')}; {confirm()}")
+    tab.wait_for("pauses.length === 1")
+    assert {*states(boss), *states(boss, "other")} == {"canceled", "submitted"}
+    tab.run("pauses.pop()()")
+    see_report(tab, "2 tasks canceled.")
 
 
 def test_tick_does_not_pass_to_the_next_failure(tab: Browser, boss: RawClient) -> None:

@@ -9,6 +9,7 @@ const TRANSIENT = ["UNAVAILABLE", "TIMEOUT", "CLOSED"];
 const TRIES_MAX = 60; // a failover takes some seconds
 const RETRY_MS = 1000;
 const TASKS_PER_REQUEST = 100; // about 9 KB
+const STOPPED = "you have stopped the action";
 const RATE = {
   label: "Tasks per second (leave empty for no limit)",
   name: "rate",
@@ -39,7 +40,7 @@ export async function lastReply(command, fields, { isWanted, onReply = () => {},
   do {
     reply = await request(command, { ...fields, after: reply?.next }, { isWanted, headers });
     onReply(reply);
-    if (reply.pause_ms) await pause(reply.pause_ms);
+    if (reply.next && reply.pause_ms) await pause(reply.pause_ms);
   } while (reply.next && isWanted());
   return reply;
 }
@@ -133,7 +134,10 @@ const seen = ({ task, generation, created_ms, retries = 0 }) => ({
 async function changeAll(tasks, body, { headers, isWanted, onProgress }) {
   const outcome = new Outcome();
   let stop = ""; // why no further request is sent
+  let pauseMs = 0; // the rate also holds between two batches
   for (const [address, batch] of batchesOf(tasks)) {
+    if (pauseMs && isWanted()) await pause(pauseMs);
+    if (!isWanted()) stop ||= STOPPED;
     let latest = null;
     let problem = "";
     const onReply = (reply) => {
@@ -151,9 +155,9 @@ async function changeAll(tasks, body, { headers, isWanted, onProgress }) {
         problem = `${problem.replace(/\.?$/, ".")} Some of these may have changed all the same.`;
       }
     }
-    if (!isWanted()) stop ||= "you have stopped the action";
+    pauseMs = latest?.pause_ms;
     const left = batch.length - (latest ? addReply(outcome, latest) : 0);
-    if (left) outcome.fail(problem || stop, left);
+    if (left) outcome.fail(problem || stop || STOPPED, left);
   }
   return outcome;
 }
