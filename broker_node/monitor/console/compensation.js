@@ -1,5 +1,5 @@
 // Says whether the work of an ended task is undone. See docs/design/replay.md#compensation.
-import { timeText } from "./time.js";
+import { timeText, withLocalTimes } from "./time.js";
 import { h, link } from "./ui.js";
 
 // For each state: its badge, the class of the badge, and what has become of the compensation.
@@ -25,7 +25,7 @@ export function compensationBadge({ compensation }) {
   return text ? [" ", h(`span.badge.${kind}`, text)] : null;
 }
 
-export const waiverView = ({ by, time_ms: timeMs }) => [
+const waiverView = ({ by, time_ms: timeMs }) => [
   by ? h("bdi.user", by) : "Somebody",
   ` waived the compensation, ${timeText(timeMs)}.`,
 ];
@@ -41,7 +41,7 @@ export function compensationView(address, found, buttons) {
     ? `The compensation ${STATES[compensation][2]}`
     : "A subtask is not compensated";
   const cause = isUnsettled(found) && compensator && [
-    h("p", compensator.waiting?.text ?? compensator.reason),
+    h("p", withLocalTimes(compensator.waiting?.text) ?? compensator.reason),
     h("p", link("See the compensation task", ["task", address, compensator.task])),
   ];
   const remedy =

@@ -1,4 +1,4 @@
-// The page of one task: why it waits or has failed, what it got and returned, and what its workers did.
+// The page of one task: why it waits or has failed, its input and result, and what its workers did.
 import { answeredView, answersView } from "./answered.js";
 import { Cards, itemsInTree } from "./cards.js";
 import { compensationBadge, compensationView, isUnsettled } from "./compensation.js";

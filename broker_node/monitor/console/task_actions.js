@@ -21,7 +21,7 @@ const sameTry = (shown) => ({ if_retries: shown.retries });
 
 // For each of ACTIONS: its command, its condition, and its other fields.
 const REQUESTS = {
-  retry: ["RETRY", sameEvent, ({ from_step: start = "null" }) => ({ from_step: JSON.parse(start) })],
+  retry: ["RETRY", sameEvent, (values) => ({ from_step: JSON.parse(values.from_step ?? "null") })],
   resume: ["RESUME", sameEvent, () => ({})],
   accept: ["DECIDE", sameEvent, () => ({ decision: "accept" })],
   run: ["DECIDE", sameEvent, () => ({ decision: "run" })],
@@ -57,7 +57,8 @@ export class TaskActions {
     if (isOpen(shown) || shown.state === "completed" || shown.compensation === "open") return [];
     const canRunAgain = isGivenUp(shown) && shown.compensator;
     const canWaive = isUnsettled(shown) || unsettledSubtasks(shown).length > 0;
-    return [canRunAgain && this.#compensateButton(), canWaive && this.#waiveButton()].filter(Boolean);
+    const buttons = [canRunAgain && this.#compensateButton(), canWaive && this.#waiveButton()];
+    return buttons.filter(Boolean);
   }
 
   #button({ action, one = "Delete task", text, participle, kind, fields = [] }, rows) {
@@ -106,7 +107,7 @@ export class TaskActions {
   #compensateButton() {
     const { compensator } = this.#shown;
     const title = "Run the compensation again";
-    const text = "Its finished steps are not repeated. Once it has succeeded, you can retry the task.";
+    const text = "Its finished steps are not repeated. After its success, you can retry the task.";
     const send = async () => {
       const cause = await this.#waiverSince();
       if (cause) throw this.#refused(cause);

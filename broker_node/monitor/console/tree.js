@@ -1,5 +1,6 @@
 // A task and its subtasks on one time axis: when each has waited, and when a worker has had it.
 import { compensationBadge } from "./compensation.js";
+import { withLocalTimes } from "./time.js";
 import { badge, elapsed, h, keyed, link, set, usageText } from "./ui.js";
 
 // The phases in which time passes, with their class and their name in the legend.
@@ -34,7 +35,7 @@ export function treeView(nodes, nowMs) {
   const children = Map.groupBy(nodes.slice(1), (each) => each.parent ?? "");
   const rows = (node, depth) => {
     const spans = spansOf(node, endMs);
-    const cause = depth > 0 && (node.why?.text ?? node.reason);
+    const cause = depth > 0 && (withLocalTimes(node.why?.text) ?? node.reason);
     const usage = node.usage ? `, ${usageText(node.usage)}` : "";
     const row = h(
       "li",

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
@@ -11,7 +12,7 @@ import click
 
 from mq9.cli.common import output
 from mq9.cli.common.command import MailboxSession, command
-from mq9.cli.tasks.task_values import TaskId, one_line, task_of
+from mq9.cli.tasks.task_values import TaskId, one_line, task_of, use_owner_token
 from mq9.protocol.address import public_address
 from mq9.protocol.repairs import UNSETTLED, Compensation
 from mq9.protocol.task_states import ENDED_WITHOUT_RESULT
@@ -43,13 +44,12 @@ async def compensate(session: MailboxSession, task_id: TaskId) -> None:
     Finished steps of a compensation are not repeated. Once it has succeeded, the task can be
     retried.
     """
-    async with session.open(task_id.partition("/")[0] if session.agent else None) as client:
-        task = task_of(client, task_id)
+    async with _opened(session, task_id) as task:
         status = await task.status()
         nodes = [each for each in await task.tree() if each.compensation in _CAN_RUN_AGAIN]
         if not all(each.id for each in nodes):
             raise click.ClickException(f"a subtask is not compensated, but {_FOR_READERS}")
-        tasks = [client.task(each.id) for each in nodes]
+        tasks = [task.reader.client.task(each.id) for each in nodes]
         if status.compensation in _CAN_RUN_AGAIN:
             tasks.append(task)
         if not tasks:
@@ -57,6 +57,16 @@ async def compensate(session: MailboxSession, task_id: TaskId) -> None:
             raise click.ClickException(f"nothing can run again: {cause}")
         retried = [await _run_again(each) for each in tasks]
     output.result({"retried": retried}, "\n".join(retried), as_json=session.json)
+
+
+@asynccontextmanager
+async def _opened(session: MailboxSession, task_id: str) -> AsyncIterator[Task]:
+    """Yield the task, with the rights that `mq9 task show` has when it prints these commands."""
+    async with session.open(task_id.partition("/")[0]) as client:
+        task = task_of(client, task_id)
+        if not client.needs_credentials:
+            await use_owner_token(client, task.reader.address)
+        yield task
 
 
 async def _run_again(task: Task) -> str:
@@ -86,12 +96,11 @@ async def waive(session: MailboxSession, task_id: TaskId) -> None:
     A retry then repeats work that is not undone, such as a payment. The task records who has
     waived. Cancel a compensation task that is still open first.
     """
-    async with session.open(task_id.partition("/")[0]) as client:
-        task = task_of(client, task_id)
+    async with _opened(session, task_id) as task:
         status = await task.status()
         fields = {"decision": "waive", "if_generation": status.generation}
-        address = _present_address(task)
-        await task.reader.command("TASK.DECIDE", fields, address=address, msg_id=client.next_id())
+        address, msg_id = _present_address(task), task.reader.client.next_id()
+        await task.reader.command("TASK.DECIDE", fields, address=address, msg_id=msg_id)
     output.result({"waived": [task_id]}, task_id, as_json=session.json)
 
 

@@ -16,7 +16,7 @@ import click
 import msgspec
 
 from mq9.cli.common import output
-from mq9.cli.common.command import Session, command, own_mailbox
+from mq9.cli.common.command import Session, command
 from mq9.cli.common.parameters import option
 from mq9.cli.tasks.task_compensation import compensation_text, remedy_lines
 from mq9.cli.tasks.task_pause import repair_lines
@@ -38,6 +38,7 @@ from mq9.cli.tasks.task_values import (
     event_text,
     one_line,
     task_of,
+    use_owner_token,
     with_codes,
 )
 from mq9.errors import Mq9Error
@@ -46,7 +47,7 @@ from mq9.protocol.schema_fields import SchemaField, fields_in, list_at, resolved
 from mq9.protocol.task_states import ENDED
 
 if TYPE_CHECKING:
-    from mq9 import Client, Question, Step, Task, TaskEvent, TaskNode, TaskStatus
+    from mq9 import Question, Step, Task, TaskEvent, TaskNode, TaskStatus
 
 app = click.Group()
 
@@ -95,7 +96,7 @@ async def show(
         address = task.reader.address
         await task.reader.get(limit=0, why=True)  # A wrong id fails before any search.
         if agent or not client.needs_credentials:
-            await _use_owner_token(client, address)
+            await use_owner_token(client, address)
         status = await task.status()
         tree = await tree_of(task)
         # These lines need the id as the user has written it.
@@ -136,13 +137,6 @@ async def show(
         output.line("")
     for line in repairs:
         output.line(line)
-
-
-async def _use_owner_token(client: Client, address: str) -> None:
-    """If the mailbox belongs to an agent of this user, let the client use its complete address."""
-    own = await own_mailbox(client, address)
-    if own is not None:
-        client.own_mailboxes[own.mail_address.partition("~")[0]] = own.mail_address
 
 
 def _details(reply: dict[str, Any], status: TaskStatus) -> dict[str, Any]:

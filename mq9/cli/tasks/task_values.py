@@ -12,6 +12,7 @@ import click
 
 from mq9.cli.common import output
 from mq9.cli.common.arguments import parse_json, typed
+from mq9.cli.common.command import own_mailbox
 from mq9.cli.common.parameters import argument, option
 from mq9.protocol.consent import consent_in
 from mq9.protocol.task_names import quote_msg_id
@@ -151,6 +152,13 @@ def signal_value(payload: bytes, kind: str | None) -> Any:
 
     # With this id, the value becomes JSON or text, and never bytes.
     return answer_value(payload, kind, Question(id=""))
+
+
+async def use_owner_token(client: Client, address: str) -> None:
+    """If the mailbox belongs to an agent of this user, let the client use its complete address."""
+    own = await own_mailbox(client, address)
+    if own is not None:
+        client.own_mailboxes[own.mail_address.partition("~")[0]] = own.mail_address
 
 
 def task_of(client: Client, text: str) -> Task:

@@ -58,7 +58,10 @@ def test_no_way_starts_over_until_a_waiver(desk: TaskMailboxes, state: str) -> N
     header = header_block(retry='{"from_step":""}')
     assert desk.call("CORRECT", run, header=header)["code"] == REFUSED
     bulk = {"action": "retry", "from_step": "", "filter": {"id": run["task"], "state": "canceled"}}
-    assert good(desk.boss.command("TASK.BULK.box", bulk))["failures"][0]["code"] == REFUSED
+    reply = good(desk.boss.command("TASK.BULK.box", bulk))
+    while "next" in reply:
+        reply = good(desk.boss.command("TASK.BULK.box", bulk | {"after": reply["next"]}))
+    assert [each["code"] for each in reply["failures"]] == [REFUSED]
 
     assert waive(desk, run, "eve")["code"] == "FORBIDDEN"
     good(waive(desk, run))

@@ -20,6 +20,7 @@ BOXES = ("box", "other")
 # The errors of requests that another one has overtaken, or whose commit has failed.
 EXPECTED = {
     "DELIVERY_LOST",
+    "NOT_COMPENSATED",
     "TASK_ENDED",
     "TASK_CHANGED",
     "TASK_NOT_FOUND",
