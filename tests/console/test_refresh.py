@@ -142,3 +142,15 @@ def test_hidden_tab_rests_and_counts_are_rare(tab: Browser, boss: RawClient) -> 
     assert tab.run("fetch('connect').then(() => fetch('connect')).then(() => requests)") == []
     tab.run("delete document.hidden; document.dispatchEvent(new Event('visibilitychange'))")
     see(tab, "order-3", "3 tasks")
+
+
+def test_new_messages_do_not_push_out_an_opened_one(tab: Browser, boss: RawClient) -> None:
+    checked_command(boss, f"MSG.SEND.{BOX}", b"first letter")
+    visit(tab, f"mailbox/{BOX}", "first letter")
+    tab.run(click("first letter"))
+    tab.wait_for("main.querySelector('details[open] pre')")
+    for _ in range(60):
+        checked_command(boss, f"MSG.SEND.{BOX}", b"later letter")
+    refresh(tab)
+    assert shows(tab, "61 messages")
+    assert tab.run("main.querySelector('details[open] pre')?.innerText") == "first letter"
