@@ -309,6 +309,9 @@ class SimulatedRun:
         self.on_handled(message)
         return had_message
 
+    async def give_back(self, message: Message, **options: Any) -> None:
+        await self.nack(message, **options)
+
     async def nack(
         self,
         message: Message,

@@ -432,7 +432,7 @@ class Workers:
                     reason,
                 )
                 delay_s = failure.delay_s if failure.at is None else None
-                await self._consumer.nack(
+                await self._consumer.give_back(
                     message,
                     delay_s=delay_s,
                     at=failure.at,

@@ -37,7 +37,7 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypedDict, TypeVar, Unpack
 
 import anyio
 
@@ -50,7 +50,7 @@ from mq9.client.data.message import Message
 from mq9.client.data.missing_keys import refusing_ack
 from mq9.client.data.sealing import refusal
 from mq9.client.data.times import Moment
-from mq9.client.data.wire import FetchOptions, check_options, listed_tags, tags_field
+from mq9.client.data.wire import AckOptions, FetchOptions, check_options, listed_tags, tags_field
 from mq9.client.requests.channel import Batch
 from mq9.client.requests.commands import CommandClient
 from mq9.client.runtime.background import Signal, call_on, run_on
@@ -165,6 +165,7 @@ class ConsumeOptions(TypedDict, total=False):
     "drain_left_s",
     "expect_stop",
     "finish",
+    "give_back",
     "has_ended",
     "hold",
     "is_agent",
@@ -941,27 +942,23 @@ class Consumer:
         outcome: str = "retry",
         at: Moment | None = None,
         traceback: str | None = None,
-        raised: bool | None = None,
     ) -> None:
         """Return one message to the group.
 
         The broker delivers it again after `delay_s` seconds, `at` a time, or after a pause that
         grows with each delivery. With the outcome `release`, the delivery does not count as an
-        attempt, and `raised` says whether `reason` has the text of an exception.
+        attempt.
         """
+        await self.give_back(
+            message, outcome=outcome, delay_s=delay_s, at=at, reason=reason, traceback=traceback
+        )
+
+    async def give_back(self, message: Message, **options: Unpack[AckOptions]) -> None:
+        """Like `nack`, with all options of an acknowledgement."""
         fence = self._end_attempt(message, self._inflight.on_returned)
         self._on_capacity()
         send_outcome = partial(
-            self._client.ack,
-            self.mail_address,
-            self.group_name,
-            message.msg_id,
-            outcome=outcome,
-            delay_s=delay_s,
-            at=at,
-            reason=reason,
-            traceback=traceback,
-            raised=raised,
+            self._client.ack, self.mail_address, self.group_name, message.msg_id, **options
         )
         if fence is not None:
             await run_on(self._reading.loop, send_outcome(fence=fence or None))
