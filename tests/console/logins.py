@@ -23,10 +23,6 @@ IS_LOGGED_IN: Final = "document.querySelector('#user').innerText.startsWith('Log
 IS_LOGGED_OUT: Final = (
     f"document.querySelector('#user').innerText === 'Log in' && {text_has('Log in')}"
 )
-# The browser keeps no page in its back/forward cache that holds a lock.
-_HOLD_LOCK: Final = (
-    "new Promise((held) => navigator.locks.request('x', () => new Promise(() => held())))"
-)
 
 
 def with_client(script: str) -> str:
@@ -85,8 +81,6 @@ def press_log_out(tab: Browser) -> None:
 def _at_other_site(tab: Browser, *, is_cached: bool) -> Iterator[None]:
     tab.to_front()
     tab.run("window.isSamePage = true")
-    if not is_cached:
-        tab.run(_HOLD_LOCK)
     url = tab.run("new URL('icon.svg', location.href).href").replace("127.0.0.1", "localhost")
     tab.open(url)
     tab.wait_for("location.hostname === 'localhost'")
@@ -100,7 +94,7 @@ def _at_other_site(tab: Browser, *, is_cached: bool) -> Iterator[None]:
 
 @contextmanager
 def cached(tab: Browser) -> Iterator[None]:
-    """The tab is at another site. Back takes the page from the back/forward cache."""
+    """The tab is at another site. Back takes a `cacheable` page from the back/forward cache."""
     with _at_other_site(tab, is_cached=True):
         yield
 

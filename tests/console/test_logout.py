@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 
 import pytest
 
@@ -40,11 +40,17 @@ Absence = Callable[[Browser], AbstractContextManager[None]]
 
 
 @pytest.fixture
-def inbox(server: ServerProcess, boss: RawClient) -> Iterator[str]:
+def absence() -> Absence:
+    """For the tests that have no such parameter."""
+    return cached
+
+
+@pytest.fixture
+def inbox(server: ServerProcess, boss: RawClient, absence: Absence) -> Iterator[str]:
     """The URL of an inbox with one question."""
     submit(boss)
     update(boss, take(boss), "input-required", event=QUESTION, ask={"type": "boolean"})
-    with cacheable(server) as url:
+    with cacheable(server) if absence is cached else nullcontext(server.monitor_url) as url:
         yield f"{url}/console/#/inbox"
 
 
