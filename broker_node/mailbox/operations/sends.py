@@ -90,6 +90,8 @@ ReplyDone = Callable[[Mq9Error | None, dict[str, object]], None]
 OnStaged = Callable[[dict[str, object]], None]
 # Called with an error, or with the encoded reply.
 TaskDone = Callable[[Mq9Error | None, bytes], None]
+# Stages the change of a request. It can return a last step, which follows the request's messages.
+Change = Callable[[Done], Callable[[], None] | None]
 
 
 @dataclass(slots=True, eq=False)
@@ -685,7 +687,7 @@ class AtomicSends:
         mailbox: Mailbox,
         sends: tuple[Transfer, ...],
         request_id: bytes,
-        change: Callable[[Done], None],
+        change: Change,
         done: Done,
         *,
         is_accepted: bool = False,
@@ -710,7 +712,7 @@ class AtomicSends:
         mailbox: Mailbox,
         sends: tuple[Transfer, ...],
         request_id: bytes,
-        change: Callable[[Done], None],
+        change: Change,
         done: Done,
         failure: Mq9Error | None,
     ) -> None:
@@ -724,12 +726,14 @@ class AtomicSends:
             return
         try:
             with mailbox.backend.commit.atomic():
-                change(done)
+                last_step = change(done)
                 if sends:
                     # All holds come first, as `Transfers.hold` requires.
                     held = [self._transfers.hold(mailbox, each) for each in sends]
                     for transfer in held:
                         self._transfers.stage(mailbox, transfer)
+                if last_step is not None:
+                    last_step()
                 if request_id:
                     until_ms = self._writer.mailboxes.clock.wall_ms() + self._writer.dedup_window_ms
                     self._writer.ids.stage(mailbox, request_id, 0, until_ms)
