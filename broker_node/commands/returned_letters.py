@@ -144,18 +144,16 @@ class ReturnedLetters:
         done = on_audience if partition.audit is None else partition.audit.bind(on_audience)
         partition.returns.find_audience(self._mailbox, back, done)
 
-    def stage(self, acknowledge: Callable[[], None]) -> None:
-        """Acknowledge the messages, and delete the letters of a redrive. Needs an atomic block.
-
-        Raises DELIVERY_LOST before any change if somebody is just deleting one of the letters.
-        """
-        mailbox = self._mailbox
-        removed_ids = self._returned_ids if self._is_redrive else []
-        for msg_id in removed_ids:
-            if msg_id in mailbox.staged.deletions:
+    def check_stored(self) -> None:
+        """Raise DELIVERY_LOST if somebody is just deleting a letter that returns."""
+        for msg_id in self._returned_ids:
+            if msg_id in self._mailbox.staged.deletions:
                 raise error("DELIVERY_LOST", msg_id=msg_id)
-        acknowledge()
-        for msg_id in removed_ids:
+
+    def stage_deletions(self) -> None:
+        """Delete the letters of a redrive, once their new messages hold the files."""
+        mailbox = self._mailbox
+        for msg_id in self._returned_ids if self._is_redrive else ():
             with suppress(NotFound):  # The letter has just expired.
                 stage_deletion(self._request, mailbox, msg_id, ignore_result, is_sent_on=True)
 

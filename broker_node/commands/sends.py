@@ -100,11 +100,13 @@ def commit_with_sends(
             )
         opened_tasks: list[str] = []
 
-        def stage(staged: Done) -> None:
+        def stage(staged: Done) -> Callable[[], None]:
             # This does not run if another attempt of the request was faster. The tasks of this
             # attempt then never exist, so the reply must not name them.
             opened_tasks.extend(each.opening.task.decode() for each in transfers if each.opening)
-            letters.stage(partial(change, staged))
+            letters.check_stored()
+            change(staged)
+            return letters.stage_deletions
 
         is_sent_by_task = not acknowledged  # An open task may use the overdraft.
         finish = partial(on_committed, opened_tasks)

@@ -15,7 +15,7 @@ import { isStream, streamFacts, streamList } from "./streams.js";
 import { isCutList, ownMailboxes } from "./tenant.js";
 import { ago, badge, button, bytesOf, choice, count, duration } from "./ui.js";
 import { h, keyed, lagCount, link, onOpen, payload, plural, section } from "./ui.js";
-import { size, table, textOf } from "./ui.js";
+import { keysInUse, size, table, textOf } from "./ui.js";
 
 const PAGE = 50;
 const GROUPS_MAX = 3; // in the list of mailboxes
@@ -161,7 +161,9 @@ async function describe(address) {
 export async function mailbox({ parts: [address, from = ""], refresh }) {
   const box = await describe(address);
   const newest = box.last_msg_id;
-  let first = Number(from) || (box.isPartial ? 1 : Math.max(1, newest - PAGE + 1));
+  const inUse = [...keysInUse()].map(Number).filter(Number.isInteger); // these stay on the page
+  const latest = Math.min(Math.max(1, newest - PAGE + 1), ...inUse);
+  let first = Number(from) || (box.isPartial ? 1 : latest);
   let messages = await read(address, first, PAGE);
   if (!messages.length && !from) messages = await read(address, (first = 1), PAGE); // the newest ones were deleted
   const last = messages.at(-1)?.msg_id ?? newest;

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from mq9.errors import Mq9Error, RequestError, error
+from mq9.errors import Mq9Error, NotFound, RequestError, error
 
 if TYPE_CHECKING:
     from mq9.client.client import Client
@@ -60,6 +60,17 @@ async def outcomes_of(client: Client, address: str, msg_ids: Iterable[int]) -> l
         else:
             outcomes += msgspec.convert(reply["outcomes"], list[LetterOutcome])
     return outcomes
+
+
+async def delete_or_explain(client: Client, address: str, msg_id: int) -> None:
+    """Delete a message. If somebody has removed it first, the error says who has done what."""
+    try:
+        await client.delete(address, msg_id)
+    except NotFound as failure:
+        if failure.code != "MESSAGE_NOT_FOUND":
+            raise
+        [outcome] = await outcomes_of(client, address, [msg_id])
+        raise outcome.as_error() from None
 
 
 async def message_with_id(client: Client, address: str, msg_id: int) -> Message | None:

@@ -10,8 +10,7 @@ from mq9.cli.common.arguments import duration, future_time
 from mq9.cli.common.bulk import Bulk
 from mq9.cli.common.command import MailboxSession, command
 from mq9.cli.common.parameters import argument, option
-from mq9.cli.mailboxes.letter_outcomes import outcomes_of
-from mq9.errors import NotFound
+from mq9.cli.mailboxes.letter_outcomes import delete_or_explain
 
 app = click.Group()
 
@@ -74,11 +73,5 @@ async def delete(session: MailboxSession, address: Address, msg_id: Ids) -> None
     async with session.open(address) as client:
         for each in msg_id:
             with bulk.item(each):
-                try:
-                    await client.delete(address, each)
-                except NotFound as failure:
-                    if failure.code != "MESSAGE_NOT_FOUND":
-                        raise
-                    [outcome] = await outcomes_of(client, address, [each])
-                    raise outcome.as_error() from None
+                await delete_or_explain(client, address, each)
     bulk.finish({"deleted": bulk.done})

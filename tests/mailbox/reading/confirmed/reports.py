@@ -92,7 +92,13 @@ ACK_REPORTS: Final = {
     "working longer": Report({"outcome": "working", "ack_wait_ms": 55_000}, needs_fence=True),
 }
 # These fields only address a request, or decide whether the broker refuses it.
-FIELDS_WITHOUT_EFFECT: Final = {"mail_address", "mailbox_id", "allow_new"}
+FIELDS_WITHOUT_EFFECT: Final = {
+    "mail_address",
+    "mailbox_id",
+    "allow_new",
+    "fallback_group",
+    "raised",
+}
 
 DONE_REPORTS: Final = {
     "empty": Report(b""),
