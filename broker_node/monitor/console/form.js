@@ -28,7 +28,7 @@ class SchemaForm {
   #text = set(h("textarea"), { rows: 8 });
   #textOfFields = ""; // while the person has not changed it, the fields stay as they were
   #defaults = h("span.hint");
-  #problem = set(h("p.problem"), { role: "status", hidden: true });
+  #problem = set(h("p.problem"), { role: "alert" });
   #asJson;
   #toggle = checkbox("Write JSON instead", false, (wantsJson) => this.#switchTo(wantsJson));
 
@@ -37,7 +37,7 @@ class SchemaForm {
     this.#fields = this.#newFields({ preset });
     this.#asJson = h("label", `${label} as JSON`, this.#text, this.#defaults);
     this.#text.addEventListener("input", () => this.#describeText());
-    this.view = h("div.fields", this.#fields.view, this.#asJson, this.#toggle.view, this.#problem);
+    this.view = h("div.fields", this.#fields.view, this.#asJson, this.#toggle.view);
     this.#show(false);
   }
 
@@ -92,7 +92,8 @@ class SchemaForm {
       this.#show(wantsJson);
     } catch (failure) {
       this.#show(true);
-      set(this.#problem, { hidden: false }).replaceChildren(h("span", failure.message));
+      this.#problem.replaceChildren(h("span", failure.message));
+      this.view.append(this.#problem);
     }
   }
 
@@ -116,7 +117,7 @@ class SchemaForm {
 
   /** Name the defaults that the agent uses for what the text leaves out. */
   #describeText() {
-    this.#problem.hidden = true;
+    this.#problem.remove();
     let value;
     try {
       value = parseTyped(this.#text.value);
