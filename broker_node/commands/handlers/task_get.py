@@ -188,8 +188,7 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
     rows_read = len(fields.get("questions", ())) + len(fields.get("answers", ()))
     yield len(found) + nodes_read + rows_read
 
-    wants_signals = body.details or (body.why and record.has_ended)
-    if wants_signals and record.log is not None and record.log.signals:
+    if _shows_unread_signals(record, body):
         fields |= yield from unread_signals(store, mailbox, task, request.partition.clock)
 
     if body.fence:
@@ -201,6 +200,11 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
     store.get_durable(mailbox, task)
     is_inspection = body.why or body.details or body.answers
     _respond(request, mailbox, task, fields, is_read=not is_inspection)
+
+
+def _shows_unread_signals(record: TaskRecord, body: TaskGetRequest) -> bool:
+    wants_signals = body.details or (body.why and record.has_ended)
+    return bool(wants_signals and record.log is not None and record.log.signals)
 
 
 def _replay_fields(

@@ -393,7 +393,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     # task_store.py: the number of the latest question that this index has seen.
     indexed_question: int = 0
     is_reason_raised: bool | None = None  # redaction.py: `is_raised` of the latest event.
-    had_unmarked_event: bool = False  # See `has_unmarked_events`.
+    had_unmarked_event: bool = False  # redaction.py: see `has_unmarked_events`.
 
     @property
     def has_unmarked_events(self) -> bool:
