@@ -57,9 +57,7 @@ def open_answer(tab: Browser, task: str, address: str = BOX) -> None:
     """Go to the question of a task, and open its form."""
     page = json.dumps(f"#/question/{address}/{task}")
     tab.run(f"if (location.hash !== {page}) {{ main.replaceChildren(); location.hash = {page} }}")
-    tab.wait_for(
-        f"({click('Answer', '.answers')}, document.querySelector('dialog').open)"
-    )
+    tab.wait_for(f"({click('Answer', '.answers')}, document.querySelector('dialog').open)")
 
 
 def sent_answer(tab: Browser, boss: RawClient) -> Any:
