@@ -81,6 +81,9 @@ ACK_REPORTS: Final = {
     "nack reason": Report({"nack": True, "reason": "rate limit"}),
     "retry reason": Report({"outcome": "retry", "reason": "rate limit", "delay": PAUSE_S}),
     "release reason": Report({"outcome": "release", "reason": "rate limit", "delay": PAUSE_S}),
+    "release raised": Report(
+        {"outcome": "release", "reason": "503", "raised": True, "delay": PAUSE_S}
+    ),
     "retry traceback": Report({"outcome": "retry", "traceback": "line 1"}, needs_fence=True),
     "retry cumulative": Report({"outcome": "retry", "mode": "cumulative", "delay": PAUSE_S}),
     "retry all": Report({"outcome": "retry", "msg_ids": [0, 1, 2], "delay": PAUSE_S}),
