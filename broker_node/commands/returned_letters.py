@@ -167,6 +167,6 @@ def _returns(message: NewMessage, letter: StoredMessage) -> bool:
 def _for_audience(message: NewMessage, first_id: int, audience: bytes) -> NewMessage:
     """Return the message with its mark. For one group, it must not replace those of others."""
     header, options = message.header, message.options
-    if audience != returned.ALL_GROUPS and options.key:
+    if audience != returned.EVERYBODY and options.key:
         header, options = without(header, "mq9-key"), replace(options, key=b"")
     return replace(message, header=returned.marked(header, first_id, audience), options=options)

@@ -81,7 +81,7 @@ from broker_node.v1.subscribers import Subscribers
 from mq9.common.config.limits import PUSH_RETRY_S, PUSH_WINDOW_BYTES, PUSH_WINDOW_MESSAGES
 from mq9.errors import Mq9Error, NotLoaded
 from mq9.protocol.message import Fetched
-from mq9.protocol.returned import for_reader
+from mq9.protocol.returned import is_for_one_group
 
 ALL_TIERS: Final = (1 << TIERS) - 1
 MailboxKey = tuple[bytes, bytes]  # the address, and the hash of the owner token
@@ -325,13 +325,14 @@ class PushDispatcher:
         for tier in range(TIERS):
             if not push.tiers >> tier & 1:
                 continue
-            after_id = push.after[tier]
-            for msg_id, _, message, size in self.fetcher.reader.tier(mailbox, tier, after_id):
+            for msg_id, _, message, size in self.fetcher.reader.tier(
+                mailbox, tier, push.after[tier]
+            ):
                 if isinstance(message, NotLoaded):
                     raise message
                 push.after[tier] = msg_id
-                if message is not None and (shown := for_reader(message, after_id)):
-                    push.deliver(mailbox, Fetched(tier, msg_id, shown, 1))
+                if message is not None and not is_for_one_group(message.header):
+                    push.deliver(mailbox, Fetched(tier, msg_id, message, 1))
                 messages_left -= 1
                 budget -= size
                 if push.is_closed:

@@ -1,8 +1,8 @@
 """The header that says who gets a returned dead letter: `mq9-returned: ID~GROUP`.
 
-`ID` is the id of the first original. `GROUP` is the name of a consumer group in percent-encoding,
-or `*` for all groups. The separator matters: `read_messages` (broker_node/base/loops.py) leaves
-each message with a `~` in its headers to the code that applies this header.
+`ID` is the id of the first original. `GROUP` is the name of a consumer group in percent-encoding.
+The separator matters: `read_messages` (broker_node/base/loops.py) leaves each message with a `~` in
+its headers to the code that applies this header.
 See docs/design/redrive.md.
 """
 
@@ -12,12 +12,11 @@ from typing import Final
 from urllib.parse import quote
 
 from mq9.protocol.headers import value, with_lines, without
-from mq9.protocol.message import StoredMessage
 
 HEADER: Final = "mq9-returned"
 # Only a broker writes the header, in this spelling. Testing for it spares most messages a call.
 MARK: Final = b"\r\nmq9-returned: "
-ALL_GROUPS: Final = b"*"
+EVERYBODY: Final = b"*"  # The audience of a message without the header.
 # In a dead letter: the group that has given it up, and the `ID` if it has returned before.
 LETTER_GROUP: Final = "mq9-dead-letter-group"
 LETTER_FIRST_ID: Final = "mq9-dead-letter-first-id"
@@ -29,7 +28,9 @@ def encoded(group: str) -> bytes:
 
 
 def marked(block: bytes, first_id: int, audience: bytes) -> bytes:
-    """Return the header block of a returned message. `audience` is `encoded`, or ALL_GROUPS."""
+    """Return the header block of a returned message. `audience` is `encoded`, or EVERYBODY."""
+    if audience == EVERYBODY:
+        return unmarked(block)
     return with_lines(unmarked(block), b"mq9-returned: %d~%b\r\n" % (first_id, audience))
 
 
@@ -46,20 +47,12 @@ def first_id_in(block: bytes) -> int:
 def is_for_group(block: bytes, group: str) -> bool:
     """Return whether this consumer group gets the message."""
     first_id, audience = _parse(block)
-    return not first_id or audience in (ALL_GROUPS, encoded(group))
+    return not first_id or audience == encoded(group)
 
 
-def for_reader(message: StoredMessage, after_id: int) -> StoredMessage | None:
-    """Return the message for a reader without a group whose read follows this id, or None.
-
-    A reader that is past the original may have got that one.
-    """
-    if MARK not in message.header:
-        return message
-    first_id, audience = _parse(message.header)
-    if first_id and (audience != ALL_GROUPS or after_id >= first_id):
-        return None
-    return message._replace(header=unmarked(message.header))
+def is_for_one_group(block: bytes) -> bool:
+    """Return whether readers without a group must pass the message."""
+    return MARK in block and first_id_in(block) != 0
 
 
 def letter_lines(group: bytes | None, first_id: int) -> bytes:

@@ -90,7 +90,7 @@ class Returns:
     def _audience_at_origin(self, back: Return) -> bytes:
         mailbox = self._mailboxes.lookup(back.origin)
         # A missing mailbox has no earlier readers. The check of the transfer decides about it.
-        return returned.ALL_GROUPS if mailbox is None else self._audience(mailbox, back)
+        return returned.EVERYBODY if mailbox is None else self._audience(mailbox, back)
 
     def _audience(self, mailbox: Mailbox, back: Return) -> bytes:
         """Return who gets the message. Raises INVALID_REQUEST if no group would."""
@@ -98,8 +98,9 @@ class Returns:
             self._groups.load(mailbox)
         names = set(map(returned.encoded, mailbox.groups))
         has_other_groups = len(names) > 1 if back.group is None else bool(names - {back.group})
+        # Without the original, a reader that was behind has no other way to get the message.
         if not has_other_groups and tier_of(mailbox, back.first_id) is None:
-            return returned.ALL_GROUPS
+            return returned.EVERYBODY
         if back.is_task or back.group in names:  # Any group with workers can take a task.
             return back.group or b""
         if back.fallback_group is not None and back.fallback_group in mailbox.groups:

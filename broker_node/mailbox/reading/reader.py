@@ -28,7 +28,7 @@ from mq9.common.config.limits import FETCH_BYTES_MAX, QUERY_SCAN_MAX, SCAN_ROW_B
 from mq9.errors import NotLoaded, StorageError
 from mq9.protocol.headers import without_tokens
 from mq9.protocol.message import Fetched, StoredMessage
-from mq9.protocol.returned import for_reader
+from mq9.protocol.returned import is_for_one_group
 
 if TYPE_CHECKING:
     from broker_node.mailbox.state.fetch_request import FetchParams
@@ -258,9 +258,9 @@ class MessageReader:
                 rows += 1 + size // SCAN_ROW_BYTES
                 if isinstance(message, NotLoaded):
                     yield message
-                elif message is not None and (shown := for_reader(message, tier_after_id)):
-                    messages.append(Fetched(tier, msg_id, shown, 0))
-                    budget -= message_size(shown)  # `may_be_cut` counts the same.
+                elif message is not None and not is_for_one_group(message.header):
+                    messages.append(Fetched(tier, msg_id, message, 0))
+                    budget -= message_size(message)  # `may_be_cut` counts the same.
                     if len(messages) >= params.limit or budget <= 0:
                         yield rows
                         return

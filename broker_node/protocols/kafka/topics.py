@@ -35,7 +35,7 @@ from mq9.common.base.clock import stored_ms
 from mq9.common.config.limits import QUERY_MESSAGES_MAX
 from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.protocol.message import Fetched, shifted
-from mq9.protocol.returned import for_reader
+from mq9.protocol.returned import is_for_one_group
 
 AUDIT: Final = "mq9.audit"
 _POLL_S: Final = 0.2  # between two looks at the next offset of the audit log, which is in memory
@@ -117,11 +117,7 @@ class MailboxTopic:
         )
         last_id = await self._client.scan(self._partition, self._mailbox, scan)
         is_stream = self._mailbox.stream is not None
-        readable = [
-            each._replace(message=shown)
-            for each in found
-            if (shown := for_reader(each.message, offset - 1))
-        ]
+        readable = [each for each in found if not is_for_one_group(each.message.header)]
         items = shifted(readable, self._partition.clock.shift_ms)
         return [record_of(item, is_stream) for item in items], last_id + 1
 

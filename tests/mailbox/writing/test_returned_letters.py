@@ -170,7 +170,15 @@ def test_moved_message_returns_for_later_groups_too(single: Office) -> None:
         assert single.process("billing", "dead") == ["order"]
         good(single.redrive())
     assert single.process("billing") == single.process("later") == single.read() == ["order"]
-    assert single.read(from_id=2) == [], "this reader has passed the first original"
+
+
+def test_reader_that_missed_a_moved_message_gets_it(single: Office) -> None:
+    good(single.boss.send("box", b"order"))
+    single.process("billing", "dead")
+    good(single.boss.send("box", b"next"))
+    assert single.read() == ["next"]
+    good(single.redrive())
+    assert single.read(from_id=3) == ["order"]
 
 
 def test_no_sender_chooses_the_group(single: Office) -> None:
