@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+CLEAN_UP: Final = "the clean-up is not complete: "  # The errors of all its failed steps follow.
 _NAME: Final = r"(?:(?!: ).){1,512}"
 _OF_SUBTASK: Final = rf"subtask of {_NAME} is \w+: "
 _BEFORE_EXCEPTION: Final = (
@@ -25,7 +26,7 @@ _AFTER_EXCEPTION: Final = (
     r"|; each attempt makes new calls"
 )
 _lead_ins: Final = re.compile(
-    rf"(?:paused: |{_OF_SUBTASK}|the clean-up is not complete: {_NAME}: |{_BEFORE_EXCEPTION})*"
+    rf"(?:paused: |{_OF_SUBTASK}|{CLEAN_UP}{_NAME}: |{_BEFORE_EXCEPTION})*"
 ).match
 _wrapping: Final = re.compile(f"{_BEFORE_EXCEPTION}|{_AFTER_EXCEPTION}").search
 _subtask: Final = re.compile(_OF_SUBTASK).search

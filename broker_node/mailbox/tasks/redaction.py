@@ -21,7 +21,7 @@ from broker_node.mailbox.reading.attempts import OVERDUE
 from broker_node.mailbox.reading.declines import KEY_REASONS
 from broker_node.mailbox.reading.leases import DISCONNECTED, EXPIRED
 from broker_node.mailbox.state.task_record import TaskEvent, TaskRecord
-from broker_node.mailbox.tasks.fixed_texts import lead_in, quotes_subtask, wraps_exception
+from broker_node.mailbox.tasks.fixed_texts import CLEAN_UP, lead_in, quotes_subtask, wraps_exception
 from mq9.common.files.json_depth import shallow
 from mq9.errors import error
 from mq9.protocol.task_states import TaskState
@@ -55,7 +55,8 @@ def redacted(reason: str, *, is_raised: bool | None) -> str:
         return reason
     words = lead_in(reason)
     exception = reason.removeprefix(words)
-    if exception in _OWN_REASONS or exception.startswith(_OWN_BEGINNINGS):
+    is_one_error = CLEAN_UP not in words
+    if exception in _OWN_REASONS or (is_one_error and exception.startswith(_OWN_BEGINNINGS)):
         return reason
     found = _raised_class(exception)
     return words + (found[0] if found else NO_CLASS)

@@ -7,6 +7,7 @@ import json
 import pytest
 
 from broker_node.mailbox.model import TaskOpening
+from broker_node.mailbox.reading.attempts import OVERDUE
 from broker_node.mailbox.state.task_record import TaskEvent, TaskRecord
 from broker_node.mailbox.tasks.redaction import (
     is_reported_as_raised,
@@ -25,6 +26,7 @@ IN_GO = f'Get "https://weather.example/?key={KEY}": EOF'
 LAST_TRY = "the step forecast has failed in try 3: "
 NOT_STORED = "the function has ended, but its result cannot be stored: "
 OF_CHILD = "subtask of box is failed: "
+CLEAN_UP = "the clean-up is not complete: undo: "
 DELIBERATE = "ValidationError: no stock"
 READS: list[tuple[str, Reply]] = [
     ("GET", {"limit": 0}),
@@ -57,6 +59,8 @@ def read_all(desk: TaskMailboxes, task: Reply, user: str, **more: bool) -> list[
         (LAST_TRY + IN_PYTHON, LAST_TRY + "ReadTimeout"),
         (f"{IN_GO}: {LAST_TRY}{IN_GO}", "Error"),
         (OF_CHILD + "the lease expired", OF_CHILD + "the lease expired"),
+        (OF_CHILD + OVERDUE, OF_CHILD + OVERDUE),
+        (f"{CLEAN_UP}{OF_CHILD}{OVERDUE}; refund: {IN_PYTHON}", f"{CLEAN_UP}{OF_CHILD}Error"),
     ],
 )
 def test_raised_reason_becomes_its_class(raised: str, shown: str) -> None:
