@@ -40,6 +40,7 @@ from mq9.client.runs.task_link import running_task, running_tasks
 from mq9.client.runs.waits import Suspended
 from mq9.client.runtime.background import running_loop
 from mq9.client.tasks.refusals import false_if_refusal, is_refusal, parsed
+from mq9.client.tasks.status import task_failure
 from mq9.protocol.address import public_address
 from mq9.protocol.consent import consent_in
 
@@ -91,4 +92,5 @@ __all__ = [
     "running_task",
     "running_tasks",
     "selection_of",
+    "task_failure",
 ]

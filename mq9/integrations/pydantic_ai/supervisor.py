@@ -38,7 +38,7 @@ from pydantic_ai.toolsets import AbstractToolset, FunctionToolset, WrapperToolse
 from pydantic_core import to_jsonable_python
 
 from mq9 import TaskFailed
-from mq9.adapters import passive_packages
+from mq9.adapters import passive_packages, task_failure
 from mq9.integrations.agent_output import AgentOutput
 from mq9.integrations.durable.agent_run import REFUSAL, AgentRun, ToolCall, notify_of_approval
 from mq9.integrations.pydantic_ai.durability import (
@@ -346,8 +346,10 @@ class Supervisor(AbstractCapability[Any]):
         if stored.get("is_unchanged"):
             return output
         if refusal is not None and "text" not in stored:
-            raise TaskFailed(
-                f"an output function or validator has accepted this output, and its replay says: {refusal}"
+            raise task_failure(
+                "an output function or validator has accepted this output, and its replay says: "
+                f"{refusal}",
+                is_deliberate=False,
             )
         return stored.get("text", result)
 
