@@ -179,7 +179,7 @@ class Cleanups:
         self._subtasks.ask(mailbox, task_id, silent[:_ASKED_TOGETHER])
 
     def _is_awaited(self, ancestor: TaskRecord, node: Node) -> bool:
-        """Whether a descendant has yet to report its end, and with it whether it has a clean-up.
+        """Whether a descendant has yet to report its own end, or that of its clean-up.
 
         Nobody waits for another cluster, which may be unreachable or have an earlier release.
         """
@@ -187,7 +187,7 @@ class Cleanups:
             return False
         if node.state is TaskState.COMPLETED or self._subtasks.is_remote(node):
             return False
-        return node.state not in ENDED or node.cleanup is None
+        return node.state not in ENDED or node.cleanup in (None, Compensation.OPEN)
 
     def check_retry(
         self, mailbox: Mailbox, task: Task, *, repeats_steps: bool, repeats_subtasks: bool

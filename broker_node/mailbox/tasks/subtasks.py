@@ -410,8 +410,11 @@ class Subtasks:
             self._report(mailbox, task, node_of(mailbox, task.id, task.record, b""))
 
     def report_cleanup(self, mailbox: Mailbox, task: Task) -> None:
-        """Tell the ancestors of an ended task that its clean-up has a new state."""
-        if task.record.has_parent and task.record.has_ended:
+        """Tell the ancestors of an ended task that its clean-up has a new state.
+
+        A released task reports too, because an ancestor above its parent can still start over.
+        """
+        if task.record.opening.ancestors and task.record.has_ended:
             self._report(mailbox, task, node_of(mailbox, task.id, task.record, b""))
 
     def on_probe(

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from mq9.common.config.features import SETTLED_CLEANUPS
+from mq9.common.config.limits import SUBTASK_CHECK_S
 from mq9.testing.broker import header_block
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.journals import REFUND, cleanup_of
@@ -178,3 +179,34 @@ def test_parent_without_compensations_starts_over(desk: TaskMailboxes) -> None:
     desk.wait(1)
     assert "it has no compensation" in waive(desk, parent)["error"]
     good(desk.call("RETRY", parent, from_step=""))
+
+
+@pytest.mark.parametrize("end", ["completed", "failed"])
+def test_released_descendant_reports_its_compensation(desk: TaskMailboxes, end: str) -> None:
+    child = desk.child(parent := desk.start())
+    good(desk.store(grandchild := desk.child(child, "other"), REFUND, "charge", state="failed"))
+    good(desk.update(child, "completed"))  # It has caught the failure, and releases its subtask.
+    good(desk.update(parent, "failed"))
+    cleanup = cleanup_of(desk, grandchild)
+    desk.wait(1)
+    good(desk.update(cleanup, end))
+    reply = desk.call("RETRY", parent, from_step="")
+    assert reply.get("code") == (None if end == "completed" else REFUSED)
+
+
+def test_compensation_that_vanishes_while_open_is_lost(desk: TaskMailboxes) -> None:
+    charge_and_cancel(desk, desk.child(parent := desk.start()))
+    good(desk.update(parent, "failed"))
+    good(desk.boss.command("MAILBOX.REMOVE.talk"))
+    desk.call("RETRY", parent, from_step="")  # In a cluster, the reply of the mailbox comes later.
+    desk.wait(1)
+    assert desk.call("RETRY", parent, from_step="")["code"] == REFUSED
+
+
+def test_failed_compensation_lives_as_long_as_its_task(desk: TaskMailboxes) -> None:
+    parent, child, cleanup = parent_of_uncompensated_child(desk)
+    desk.wait(3 * SUBTASK_CHECK_S)
+    good(desk.call("RETRY", cleanup, "boss"))
+    good(desk.update(cleanup_of(desk, child), "failed"))
+    assert desk.tree(parent)[1]["compensation"] == "failed"
+    desk.check_nothing_stays()
