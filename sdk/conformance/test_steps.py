@@ -377,6 +377,40 @@ async def test_clean_up(clocked: MemoryServer, client: Any, end: str) -> None:
     assert len((await client.task_list(other)).tasks) == 1
 
 
+async def test_failed_clean_up_refuses_a_retry(clocked: MemoryServer, client: Any) -> None:
+    """S25: a task cannot start over until its clean-up has succeeded."""
+    box = await new_box(client, max_deliver=1)
+    task = await client.submit(box, "order")
+    worker = await client.work(box)
+    run = await worker.event("run")
+    await run.on_abort("refund")
+    await run_step(run, "charge", 5)
+    await run.fail("no stock", state="failed")
+    await until(task, has_ended=True)
+    clocked.advance(2)
+
+    async def replay() -> Any:
+        run = await worker.event("run")
+        await run.on_abort("refund")
+        await run.step("charge")
+        await run.step("never runs")
+        return await worker.event("cleanup")
+
+    await (await replay()).fail("the bank is down")
+    [listed] = [each for each in (await client.task_list(box)).tasks if each.id != task.id]
+    cleanup = await client.task(listed.id)
+    await until(cleanup, state="failed")
+    with pytest.raises(DriverError) as refusal:
+        await task.retry()
+    assert (refusal.value.kind, refusal.value.code) == ("RequestError", "NOT_COMPENSATED")
+
+    await cleanup.retry()
+    await (await replay()).finish(None)
+    await cleanup.result()
+    await task.retry()
+    await run_step(await worker.event("run"), "charge", 5)
+
+
 async def test_completed_task_has_no_clean_up(client: Any) -> None:
     """S25: `on_abort` has no effect if the task completes."""
     box = await new_box(client)
