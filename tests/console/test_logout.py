@@ -192,6 +192,9 @@ def test_wrong_key_in_a_link_keeps_the_login(chromium: Browser, server: ServerPr
     chromium.open(f"{server.monitor_url}/console/#key=mq9operator_wrong")
     chromium.wait_for("notice.innerText.includes('wrong') && user.innerText === 'Log out boss'")
     assert chromium.run(outcome()) == "ok"
+    with chromium.new_tab(f"{server.monitor_url}/console/#key=mq9operator_wrong") as other:
+        other.wait_for("user.innerText === 'Log out boss'")
+        assert "wrong" in other.run("notice.textContent")
 
 
 def _type_draft(tab: Browser) -> None:
@@ -208,6 +211,8 @@ def test_draft_outlasts_an_ended_login_for_its_user(
 ) -> None:
     log_in(chromium, server, "boss", "inbox")
     _type_draft(chromium)
+    chromium.run("document.activeElement.blur()")  # no event reports the following change
+    chromium.run("dialog.querySelector('textarea').value += ' by an extension'")
     chromium.run(with_client("client.credentials.pass = 'changed'"))
     with frozen(chromium):  # which closes its connection
         pass
@@ -215,7 +220,7 @@ def test_draft_outlasts_an_ended_login_for_its_user(
     chromium.wait_for(IS_LOGGED_OUT)
     _enter(chromium, user, f"{user[0]} secret")
     chromium.wait_for(IS_LOGGED_IN)
-    assert ("half a letter" in _remains(chromium)) == is_kept
+    assert ("half a letter by an extension" in _remains(chromium)) == is_kept
 
 
 def test_logout_drops_the_draft_of_a_tab_that_is_away(

@@ -14,7 +14,7 @@ import {
   joinVisit,
   onProviderLogin,
 } from "./stored.js";
-import { button, h } from "./ui.js";
+import { button, h, set } from "./ui.js";
 
 const TIMEOUT_MS = 20_000;
 const FIELDS = [
@@ -131,14 +131,20 @@ async function onAnswerOfTab({ number, credentials, visit }) {
   await goToProvider();
 }
 
+/** Leave nothing on the screen that the user who has gone was allowed to see. */
+function showLoggedOut() {
+  forgetUser();
+  set(document.getElementById("notice"), { hidden: true }).replaceChildren();
+  onChange();
+}
+
 /** Remove from this tab all that belongs to the visit that has ended. */
 function leaveVisit() {
   question = null;
   client.logout();
-  forgetUser();
   dropDrafts();
   joinVisit();
-  onChange();
+  showLoggedOut();
 }
 
 /** Catch up with what has happened to the login outside of this page. */
@@ -167,9 +173,8 @@ function logout() {
 
 /** This is no logout: the same user gets the drafts back. */
 function onSessionEnd() {
-  forgetUser();
-  putDraftsAside();
-  onChange();
+  putDraftsAside(); // while the dialog still has its form
+  showLoggedOut();
 }
 
 function onPageRuns() {

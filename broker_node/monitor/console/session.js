@@ -194,5 +194,4 @@ export function forgetUser() {
   closeDialog();
   // A closed dialog keeps its content, which can be a password.
   document.getElementById("dialog").replaceChildren();
-  set(document.getElementById("notice"), { hidden: true }).replaceChildren();
 }
