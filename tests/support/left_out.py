@@ -36,6 +36,8 @@ LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
     ),
     "tests/cli/test_worker_removal.py": (),
     "tests/deploy/test_chart_restore.py": ("test_only_the_first_pod_of_a_new_cluster_restores",),
+    # It waits for the clock of a real provider. test_console_login.py ends a session without that.
+    "tests/console/test_provider.py": ("test_tokens_are_renewed_until_the_session_expires",),
     # The same feature in a further deployment.
     "tests/cluster/test_small_disks.py": ("test_leaders_make_space_for_the_smallest_disk",),
     "tests/cli/test_cluster.py": (
