@@ -47,7 +47,7 @@ from pydantic_ai.usage import RunUsage
 from pydantic_core import PydanticSerializationError
 
 from mq9 import TaskFailed
-from mq9.client.tasks.status import task_failure
+from mq9.adapters import task_failure
 from mq9.integrations.agent_output import AgentOutput
 from mq9.integrations.durable.agent_run import (
     REFUSAL,
