@@ -357,7 +357,8 @@ export class Step {
       Object.assign(value, { reason: shortReason(final.reason), state: final.state });
     }
     this.#thrown = final ?? failure;
-    if (final || this.#replaysErrors) value.exception = storedError(this.#thrown);
+    // A last failure without `exception` replays as one that is not deliberate.
+    if (this.#replaysErrors || final?.isDeliberate) value.exception = storedError(this.#thrown);
     await run.end(call, row, { ...measured, final: Boolean(final) });
   }
 
