@@ -1,4 +1,4 @@
-// One NATS connection over WebSocket, as small as the console needs it: requests, and their replies.
+// One NATS connection over WebSocket, as small as the console needs it: requests and replies.
 // Every request ends in bounded time, also if the broker or the network falls silent.
 import { parseJson } from "./json.js";
 

@@ -1,5 +1,5 @@
-// The ways to log in and out. All tabs of a browser share a login, so that a link works in a new tab,
-// and a logout ends it in all of them: see stored.js.
+// The ways to log in and out. All tabs of a browser share a login, so that a link works in a new
+// tab, and a logout ends it in all of them: see stored.js.
 import { ask, notify } from "./dialog.js";
 import { dropDrafts, putDraftsAside, useDraftsOf } from "./drafts.js";
 import { client, forgetUser, hasProvider } from "./session.js";

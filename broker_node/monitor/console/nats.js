@@ -92,7 +92,7 @@ export class Client {
     this.#suspension = null;
   }
 
-  /** Wait until `credentials` can be sent. What began under one login never goes on under another. */
+  /** Wait until `credentials` can be sent. A request never goes on under another login. */
   async prepare() {
     const { credentials } = this;
     await this.#confirm(credentials);
@@ -132,7 +132,7 @@ export class Client {
     if (next.token !== session.token) this.#connection?.retire();
   }
 
-  /** Run a command, for example `MSG.SEND.orders`. The payload is text, bytes, or an object that is sent as JSON. */
+  /** Run a command, such as `MSG.SEND.orders`. The payload is text, bytes, or else sent as JSON. */
   request(command, payload = {}, headers = {}) {
     return this.#request(`$mq9.AI.${command}`, payload, headers);
   }

@@ -39,7 +39,7 @@ export const hasMissedLogout = () => sessionStorage.getItem(TAB_VISIT) !== curre
 export const isProviderLoginDue = () => Boolean(localStorage.getItem(LOGGED_OUT));
 export const onProviderLogin = () => localStorage.removeItem(LOGGED_OUT);
 
-/** Whether another page in the history of this tab has changed the login, while this one was away. */
+/** Whether another page in this tab's history has changed the login while this one was away. */
 export const isPageOutdated = () => tabContent() !== knownContent;
 
 export const storedLogin = () => ({
