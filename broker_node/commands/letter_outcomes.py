@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
-from broker_node.base.callbacks import Done
+import msgspec
+
+from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.operations.own_letters import drop_letters_of
 from broker_node.mailbox.operations.returns import tier_of
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP
+from broker_node.mailbox.tasks.reviews import REJECT, Rejection, held_task_of
 from broker_node.mailbox.writing.letter_outcomes import (
     LetterOutcome,
     Removal,
@@ -19,11 +24,16 @@ from broker_node.mailbox.writing.letter_outcomes import (
     removal_of,
 )
 from broker_node.partitions.partition import Partition
+from broker_node.storage.layout import slot_of
 from mq9.access.principal import OPERATOR_NAME
 from mq9.common.base.clock import shown_ms
+from mq9.common.config.features import RETURNED_LETTERS
+from mq9.errors import Mq9Error, NotFound, error
+from mq9.protocol.headers import header_dict
 from mq9.protocol.replies import success
 
 _ROWS_PER_LETTER: Final = 5  # One look-up for each tier, and one for the outcome.
+_decode_outcome: Final = msgspec.msgpack.Decoder(LetterOutcome | None).decode
 
 
 def stage_deletion(
@@ -37,9 +47,60 @@ def stage_deletion(
     header = partition.deleter.delete(mailbox, msg_id, done)
     partition.tasks.reviews.report_deletion(mailbox, header)
     drop_letters_of(partition.writer, mailbox, msg_id)
-    user = "" if request.author is None else request.author.name
     removal = removal_of(header, is_sent_on=is_sent_on)
-    record_outcome(partition.mailboxes, mailbox, msg_id, removal, user)
+    record_outcome(partition.mailboxes, mailbox, msg_id, removal, _user_of(request))
+
+
+def rejection_for(request: Request, mailbox: Mailbox, msg_id: int) -> Rejection | None:
+    """Return the request to the task of this letter, if it is a held task of another shard.
+
+    Only the leader of that task knows whether a release has come first.
+    """
+    partition = request.partition
+    if partition.shard is None or partition.feature_level < RETURNED_LETTERS:
+        return None
+    header = partition.sends.stored_header(mailbox, msg_id)
+    if b"mq9-dead-letter-task" not in header:  # This spares most messages the parsing.
+        return None
+    headers = header_dict(header)
+    task, origin = held_task_of(headers), headers.get("mq9-dead-letter-from", "").encode()
+    if not task or mailbox.backend.has_address(origin):
+        return None
+    return Rejection(origin, task, mailbox.address, _user_of(request))
+
+
+def send_rejection(
+    partition: Partition,
+    rejection: Rejection,
+    done: Callable[[Mq9Error | None, LetterOutcome | None], None],
+) -> None:
+    """Reject a held task. `done` gets the end of its review, or None if that is unknown."""
+
+    def on_reply(failure: Mq9Error | None, reply: bytes) -> None:
+        done(failure, None if failure else _decode_outcome(reply))
+
+    mailboxes = partition.mailboxes
+    slot = slot_of(rejection.address, mailboxes.slots)
+    mailboxes.owner.request_slot(slot, REJECT, msgspec.msgpack.encode(rejection), on_reply)
+
+
+def stage_end_of_review(
+    request: Request, mailbox: Mailbox, msg_id: int, outcome: LetterOutcome
+) -> Mq9Error | None:
+    """Delete the letter of a task whose review has ended, in an atomic block.
+
+    Returns the error for the client if somebody else has ended it.
+    """
+    partition = request.partition
+    with suppress(NotFound):  # The note of the task was faster.
+        partition.deleter.delete(mailbox, msg_id, ignore_result)
+    record_outcome(partition.mailboxes, mailbox, msg_id, outcome.removal, outcome.user)
+    is_own = (outcome.removal, outcome.user) == (Removal.REJECTED, _user_of(request))
+    return None if is_own else error("MESSAGE_NOT_FOUND")
+
+
+def _user_of(request: Request) -> str:
+    return "" if request.author is None else request.author.name
 
 
 def reply_with_outcomes(request: Request, msg_ids: list[int]) -> Scan:

@@ -64,6 +64,7 @@ from broker_node.mailbox.routing.pins import PIN
 from broker_node.mailbox.shared.flows import READ_FLOWS, FlowReport, OnFlows, total_flows
 from broker_node.mailbox.tasks import claims
 from broker_node.mailbox.tasks.rerouting import EVACUATE
+from broker_node.mailbox.tasks.reviews import REJECT
 from broker_node.mailbox.writing import transfers
 from broker_node.partitions.partition import Partition
 from broker_node.pubsub.client import Client
@@ -203,6 +204,7 @@ class MailboxRouter:
             claims.CLAIM: lambda slot, body, done: served(slot).claims.on_request(body, done),
             answers.ANSWER: lambda slot, body, done: served(slot).answers.on_request(body, done),
             returns.AUDIENCE: lambda slot, body, done: served(slot).returns.on_request(body, done),
+            REJECT: lambda slot, body, done: served(slot).tasks.reviews.on_request(body, done),
             READ_LOAD: lambda slot, body, done: on_load_query(served(slot).writer, body, done),
             EVACUATE: lambda slot, body, done: served(slot).tasks.rerouting.on_evacuate(body, done),
             PIN: lambda slot, body, done: served(slot).pins.on_request(body, done),

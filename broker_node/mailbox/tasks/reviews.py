@@ -19,16 +19,33 @@ from broker_node.mailbox.tasks.labels import add_labels, add_tags
 from broker_node.mailbox.tasks.notes import DropLetter, LetterDeleted, LetterStored
 from broker_node.mailbox.tasks.task_store import TaskStore, latest_row, put_row
 from broker_node.mailbox.writing.admission import NewMessage, from_transfer
-from broker_node.mailbox.writing.transfers import Transfers
+from broker_node.mailbox.writing.letter_outcomes import (
+    LetterOutcome,
+    Removal,
+    find_outcome,
+    record_outcome,
+)
+from broker_node.mailbox.writing.transfers import ReplyDone, Transfers
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter
 from broker_node.storage.layout import TaskRow
+from mq9.errors import Mq9Error
 from mq9.protocol.headers import header_dict, with_lines
 from mq9.protocol.task_states import TaskState
 
+REJECT: Final = b"$mq9.IN.TASK.REJECT"  # The subject of a request to the leader of another slot.
 HELD_REASON: Final = "the task is quarantined, and waits for a review"
 NO_ORIGINAL: Final = 0  # In a receipt: the letter has never been a message of the task's mailbox.
 _RELEASED_REASON: Final = "a reviewer has released it from the quarantine"
 _DELETED_REASON: Final = "a reviewer has deleted it from the quarantine"
+
+
+class Rejection(msgspec.Struct, array_like=True, frozen=True):
+    """A REJECT request. Brokers send it as a msgpack array: append fields with defaults."""
+
+    address: bytes
+    task: bytes
+    quarantine: bytes
+    user: str
 
 
 def held_task_of(headers: dict[str, str]) -> bytes:
@@ -93,6 +110,9 @@ class Reviews:
         `released_by` is the reviewer, or None if the task ends without a release.
         """
         letter = task.record.letter
+        if not mailbox.backend.has_address(task.record.quarantine):  # A REJECT may be on its way.
+            removal = Removal.WITHDRAWN if released_by is None else Removal.RELEASED
+            record_outcome(self._writer.mailboxes, mailbox, task.id, removal, released_by or "")
         task.record.end_review()
         put_row(mailbox, task, TaskRow.HELD_INPUT, 0, b"")
         if letter is not None:
@@ -119,11 +139,39 @@ class Reviews:
             note = LetterDeleted(task_id, quarantine.address)
             self._transfers.send_note(quarantine.backend, quarantine.address, origin, note)
 
-    def on_letter_deleted(self, mailbox: Mailbox, note: LetterDeleted) -> None:
-        """Reject a task that is still held."""
+    def on_letter_deleted(self, mailbox: Mailbox, note: LetterDeleted) -> bool:
+        """Reject a task that is still held, and return whether it was."""
         task = self._store.find(mailbox, note.task)
-        if task is not None and task.record.quarantine == note.quarantine:
-            self._store.stage(mailbox, task, TaskEvent(TaskState.REJECTED, reason=_DELETED_REASON))
+        if task is None or task.record.quarantine != note.quarantine:
+            return False
+        self._store.stage(mailbox, task, TaskEvent(TaskState.REJECTED, reason=_DELETED_REASON))
+        return True
+
+    def on_request(self, body: bytes, done: ReplyDone) -> None:
+        """Reject a task for a quarantine in another slot, in an atomic block of its own.
+
+        The reply is the durable `LetterOutcome` of whoever has ended the review, or None.
+        """
+        rejection = msgspec.msgpack.decode(body, type=Rejection)
+        mailboxes = self._writer.mailboxes
+        mailbox = mailboxes.lookup(rejection.address)
+        if mailbox is None:
+            done(None, msgspec.msgpack.encode(None))
+            return
+        own: LetterOutcome | None = None
+
+        def on_durable(failure: Mq9Error | None) -> None:
+            if failure is not None:
+                done(failure, b"")
+                return
+            outcome = own or find_outcome(mailboxes, mailbox, rejection.task)
+            done(None, msgspec.msgpack.encode(outcome))
+
+        with mailbox.backend.commit.atomic():
+            if self.on_letter_deleted(mailbox, LetterDeleted(rejection.task, rejection.quarantine)):
+                own = LetterOutcome(Removal.REJECTED, rejection.user, mailboxes.clock.wall_ms())
+                record_outcome(mailboxes, mailbox, rejection.task, own.removal, own.user)
+            mailbox.backend.commit.then(on_durable)
 
     def _drop(self, mailbox: Mailbox, note: DropLetter) -> None:
         self._transfers.send_note(mailbox.backend, mailbox.address, note.letter.address, note)

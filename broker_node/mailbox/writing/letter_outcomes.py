@@ -2,6 +2,7 @@
 
 A second person who acts on the letter can then learn why that has no effect. The row has the key
 and the EXPIRY row of a recorded reply (recorded_replies.py), so that it follows its slot.
+A *letter* is named by its id in its own mailbox. The mailbox of a held task names it by the task.
 See docs/design/redrive.md#who-has-acted-first.
 """
 
@@ -57,7 +58,7 @@ def removal_of(header: bytes, *, is_sent_on: bool) -> Removal | None:
 
 
 def record_outcome(
-    mailboxes: Mailboxes, mailbox: Mailbox, msg_id: int, removal: Removal | None, user: str
+    mailboxes: Mailboxes, mailbox: Mailbox, letter: int | bytes, removal: Removal | None, user: str
 ) -> None:
     """Stage the outcome of a letter, in the atomic block that deletes it.
 
@@ -68,21 +69,23 @@ def record_outcome(
     backend, now_ms = mailbox.backend, mailboxes.clock.wall_ms()
     row = msgspec.msgpack.encode(LetterOutcome(removal, user, now_ms))
     if mailboxes.capacity.has_storage_overdraft(backend, "", len(row)):
-        key = _key(mailboxes, mailbox, msg_id)
+        key = _key(mailboxes, mailbox, letter)
         backend.commit.batch.put(Table.STEP, key, with_checksum(key, row))
         backend.put_expiry(now_ms + 1000 * LETTER_OUTCOME_KEEP_S, ExpiryKind.REPLY, key)
 
 
-def find_outcome(mailboxes: Mailboxes, mailbox: Mailbox, msg_id: int) -> LetterOutcome | None:
+def find_outcome(
+    mailboxes: Mailboxes, mailbox: Mailbox, letter: int | bytes
+) -> LetterOutcome | None:
     """Return the stored outcome of a letter, if there is one."""
-    key = _key(mailboxes, mailbox, msg_id)
+    key = _key(mailboxes, mailbox, letter)
     row = mailbox.backend.store.get(Table.STEP, key)
     return None if row is None else _decode(verified_payload(key, row))
 
 
-def _key(mailboxes: Mailboxes, mailbox: Mailbox, msg_id: int) -> bytes:
+def _key(mailboxes: Mailboxes, mailbox: Mailbox, letter: int | bytes) -> bytes:
     """Return the STEP key. The id of the mailbox keeps a later one at its address apart."""
-    identity = msgspec.msgpack.encode(("letter", mailbox.address, mailbox.id, msg_id))
+    identity = msgspec.msgpack.encode(("letter", mailbox.address, mailbox.id, letter))
     slot_hash = slot_of(mailbox.address, 1 << 32).to_bytes(4)
     name = slot_hash + blake2b(identity, digest_size=_NAME_BYTES).digest()
     return reply_key(name, mailboxes.slots)
