@@ -153,6 +153,35 @@ def test_waiting_window_of_another_group_gets_nothing(single: Office) -> None:
         client.close()
 
 
+def test_v1_subscribers_pass_the_letter_of_another_group(office: Office) -> None:
+    clients = {queue: office.host.client() for queue in (b"", b"pushed")}
+    for queue, client in clients.items():
+        office.log_in(client, "boss")
+        client.subscribe(b"MAILBOX.MSG.box.*", queue)
+    office.fail_in_billing()
+    good(office.redrive())
+    good(office.boss.send("box", b"next"))
+    office.host.advance(1)
+    for client in clients.values():
+        assert [payload for *_, payload in client.received] == [b"order", b"next"]
+        client.close()
+    assert office.process("billing") == ["order", "next"]
+
+
+@pytest.mark.parametrize("limit", [{}, {"key_limit": 1}], ids=["plain", "key_limit"])
+def test_retention_removes_a_returned_letter(single: Office, limit: Reply) -> None:
+    good(single.boss.command("MAILBOX.UPDATE.box", {"retention": "until_acked"} | limit))
+    single.fetch("billing")
+    key = {"fair_key": "k"} if limit else {}
+    single.fail_in_billing(**key)
+    good(single.redrive({"mq9-fair-key": "k"} if limit else None))
+    good(single.boss.send("box", b"next", **key))
+    assert single.process("audit") == ["next"]
+    assert single.process("billing") + single.process("billing") == ["order", "next"]
+    single.host.advance(5)
+    assert single.stored("box") == []
+
+
 def test_letter_of_a_group_that_is_gone_stays(office: Office) -> None:
     office.fail_in_billing()
     good(office.boss.command("GROUP.REMOVE.box", {"group_name": "billing"}))
