@@ -6,8 +6,9 @@ These are no validators: they find only what is certainly wrong.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from mq9.client.data.values import is_plain
 from mq9.client.tasks.unread_keys import check_spelling
 from mq9.protocol.schema_fields import list_at, resolved
 
@@ -32,33 +33,56 @@ def takes_arguments(schema: Schema, arguments: Any) -> bool:
     return True
 
 
-def with_defaults(arguments: Any, schemas: Iterable[Schema]) -> Any:
-    """Return the arguments of a call together with the defaults that the tool would add.
+class Completed(NamedTuple):
+    """The arguments of a call together with the defaults that its tool would add."""
 
-    `schemas` are those of all tools with the call's name. If they disagree, no default is known.
-    """
-    first, *others = [_completed(arguments, each, each) for each in schemas] or [arguments]
-    return first if all(each == first for each in others) else arguments
+    arguments: Any
+    # The other parameters that the call leaves out, such as those with a factory or a secret.
+    left_to_tool: tuple[str, ...] = ()
+
+    def fields(self, arguments_name: str) -> dict[str, Any]:
+        """Return the fields of a question."""
+        others = {"left_to_tool": list(self.left_to_tool)} if self.left_to_tool else {}
+        return {arguments_name: self.arguments, **others}
 
 
-def _completed(value: Any, schema: object, root: Schema) -> Any:
+def with_defaults(arguments: Any, schemas: Iterable[Schema]) -> Completed:
+    """Complete a call. If the schemas of the tools with its name disagree, no default is known."""
+    results = []
+    for schema in schemas:
+        left_out: list[str] = []
+        completed = _completed(arguments, schema, schema, "", left_out)
+        results.append(Completed(completed, tuple(left_out)))
+    is_known = results and all(each == results[0] for each in results)
+    return results[0] if is_known else Completed(arguments)
+
+
+def _completed(value: Any, schema: object, root: Schema, path: str, left_out: list[str]) -> Any:
+    """Return a value with its defaults. `left_out` gets the paths of the fields that it lacks."""
     members = [each for each in _members_of(schema, root) if _can_describe(each, value)]
     if len(members) != 1:
         return value
+
+    def inner(name: str | int, its_schema: object) -> Any:
+        return _completed(value[name], its_schema, root, f"{path}{name}.", left_out)
+
     if isinstance(value, list):
         by_position, others = list_at(members[0], "prefixItems"), members[0].get("items")
         return [
-            _completed(item, by_position[at] if at < len(by_position) else others, root)
-            for at, item in enumerate(value)
+            inner(at, by_position[at] if at < len(by_position) else others)
+            for at in range(len(value))
         ]
     fields = {name: resolved(each, root) for name, each in members[0].get("properties", {}).items()}
     others = members[0].get("additionalProperties")
-    given = {name: _completed(item, fields.get(name, others), root) for name, item in value.items()}
-    return given | {
-        name: field["default"]
-        for name, field in fields.items()
-        if name not in value and "default" in field and not _is_secret(field, root)
-    }
+    completed = {name: inner(name, fields.get(name, others)) for name in value}
+    for name, field in fields.items():
+        if name in value:
+            continue
+        if "default" in field and is_plain(field["default"]) and not _is_secret(field, root):
+            completed[name] = field["default"]
+        else:
+            left_out.append(path + name)
+    return completed
 
 
 def _can_describe(member: Schema, value: Any) -> bool:

@@ -62,7 +62,7 @@ from mq9.integrations.durable.inner_calls import DISCARDED, RENEWED, OuterStep, 
 from mq9.integrations.durable.meter import Meter
 from mq9.integrations.durable.recorded_error import RecordedError
 from mq9.integrations.durable.spans import gen_ai_span
-from mq9.integrations.schemas import Schema, with_defaults
+from mq9.integrations.schemas import Completed, Schema, with_defaults
 from mq9.integrations.tools import shown
 
 REFUSAL: Final = "The user has refused this call."  # for the model
@@ -187,15 +187,20 @@ class ToolCall(NamedTuple):
 
     def question(self, verb: str) -> dict[str, Any]:
         """Build the question for a person who decides about the call. Raises TaskFailed."""
-        return self._question_with(verb, self._decoded_arguments())
+        return {verb: self.name, **fitted({"arguments": self._decoded_arguments()}, self.name)}
 
-    def approval(self, complete: Callable[[Any], Any]) -> DetailedQuestion:
+    def approval(self, complete: Callable[[Any], Completed]) -> DetailedQuestion:
         """Build the question whether the call may run. `complete` adds the tool's defaults."""
 
         def words() -> dict[str, Any]:
             given = self._decoded_arguments() if self.arguments else {}
-            arguments = complete(given)
-            return identity if arguments == given else self._question_with("approve", arguments)
+            completed = complete(given)
+            if completed == Completed(given):
+                return identity
+            try:
+                return {"approve": self.name, **fitted(completed.fields("arguments"), self.name)}
+            except TaskFailed:  # Only the defaults are too large.
+                return identity | {"cut": True}
 
         identity = self.question("approve")
         return DetailedQuestion(identity, words)
@@ -205,9 +210,6 @@ class ToolCall(NamedTuple):
             return msgspec.json.decode(self.arguments)
         except ValueError, RecursionError:
             return self.arguments
-
-    def _question_with(self, verb: str, arguments: Any) -> dict[str, Any]:
-        return {verb: self.name, **fitted({"arguments": arguments}, self.name)}
 
 
 def is_no(answer: Any) -> bool:

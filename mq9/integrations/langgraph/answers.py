@@ -8,6 +8,7 @@ from typing import Any, Final, cast
 from langgraph.types import Interrupt
 from pydantic_core import to_jsonable_python
 
+from mq9 import TaskFailed
 from mq9.adapters import AnswerRules, AnswerUse, AskOptions, parsed, required_consent
 from mq9.integrations.durable.agent_run import fits, fitted, is_no
 from mq9.integrations.schemas import Schema, check_keys, takes_text, with_defaults
@@ -79,8 +80,11 @@ def words_of(interrupt: Interrupt, schemas_of: Callable[[str], list[Schema]]) ->
     for call in calls:
         match call:
             case {"name": str(name), "args": arguments}:
-                call["args"] = with_defaults(arguments, schemas_of(name))
-    return _fitted(question)
+                call.update(with_defaults(arguments, schemas_of(name)).fields("args"))
+    try:
+        return _fitted(question)
+    except TaskFailed:  # Only the defaults are too large.
+        return question_of(interrupt) | {"cut": True}
 
 
 def _fitted(question: Any) -> Any:

@@ -22,7 +22,7 @@ from uuid import UUID
 
 import msgspec
 from langchain_core.callbacks import BaseCallbackHandler
-from langchain_core.utils.function_calling import convert_to_openai_tool
+from langchain_core.utils.function_calling import convert_to_openai_function
 from langgraph import types
 from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple
 from langgraph.checkpoint.serde.types import ERROR, INTERRUPT, RESUME
@@ -212,7 +212,7 @@ class Questions(BaseCallbackHandler):
         """Return the parameters that the model knows, for each tool with this name."""
         tools = (node.tools_by_name.get(name) for node in tool_nodes(self._graph))
         return [
-            convert_to_openai_tool(each)["function"].get("parameters", {})
+            convert_to_openai_function(each).get("parameters", {})
             for each in tools
             if each is not None
         ]

@@ -36,6 +36,7 @@ from mq9.integrations.durable.budget import Budget
 from mq9.integrations.durable.failures import REFUSED_STATUSES, Failures, retry_after_s
 from mq9.integrations.recorded.requests import Identity, RequestFailed
 from mq9.integrations.recorded.stalls import Stalls
+from mq9.integrations.schemas import Completed
 
 Work = Callable[[], Awaitable[Any]]
 
@@ -73,7 +74,7 @@ class ToolOptions(NamedTuple):
 
     needs_approval: bool
     approvers: Sequence[str] | None
-    with_defaults: Callable[[dict[str, Any]], dict[str, Any]]  # completes the arguments of a call
+    with_defaults: Callable[[dict[str, Any]], Completed]
 
 
 @dataclass(slots=True)

@@ -16,6 +16,7 @@ from mq9.errors import Mq9Error, error
 from mq9.integrations.durable.agent_run import ToolCall
 from mq9.integrations.recorded.callers import Origin, Recording, record_async, record_blocking
 from mq9.integrations.recorded.recorder import Recorder, ToolOptions, Work
+from mq9.integrations.schemas import Completed
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -150,15 +151,16 @@ class _Tool:
 
         return record
 
-    def _with_defaults(self, arguments: dict[str, Any]) -> dict[str, Any]:
+    def _with_defaults(self, arguments: dict[str, Any]) -> Completed:
         """Add the defaults that the function uses. They are shown, and do not identify the call."""
-        return arguments | {
-            name: _plain(parameter.default, _json_of(parameter.default))
+        defaults = {
+            name: _plain_default(parameter.default)
             for name, parameter in self._signature.parameters.items()
             if parameter.default is not parameter.empty
             and name not in arguments
             and name not in self._ignored
         }
+        return Completed(arguments | defaults)
 
     def _notify_of_lost_changes(
         self, recorder: Recorder, arguments: dict[str, Any], encoded: dict[str, bytes]
@@ -189,7 +191,7 @@ def _check_function(function: Any) -> None:
 
 
 def _tool_options(
-    options: Options, with_defaults: Callable[[dict[str, Any]], dict[str, Any]]
+    options: Options, with_defaults: Callable[[dict[str, Any]], Completed]
 ) -> ToolOptions:
     approve, approvers = options.get("approve", False), options.get("approvers")
     if not isinstance(approve, bool):
@@ -203,11 +205,22 @@ def _plain(value: Any, json: bytes) -> Any:
     return msgspec.json.decode(json) if json else f"<{type(value).__name__}>"
 
 
+class _Default(msgspec.Struct):
+    """Within a record, a set or bytes become JSON without a warning to the program."""
+
+    value: Any
+
+
+def _plain_default(value: Any) -> Any:
+    fields = msgspec.json.decode(_json_of(_Default(value)) or b"{}")
+    return fields.get("value", _plain(value, b""))
+
+
 def _json_of(value: Any) -> bytes:
     """Return the JSON of an argument, or nothing if it has none."""
     try:
         json = encode_json(value, "an argument")
         msgspec.json.decode(json)  # It refuses some numbers.
-    except Mq9Error, msgspec.MsgspecError, RecursionError:
+    except Mq9Error, msgspec.MsgspecError, RecursionError, ValueError:  # pydantic raises the last
         return b""
     return json

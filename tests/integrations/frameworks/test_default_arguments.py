@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from typing import Any
 
 import agents
@@ -11,6 +12,7 @@ import pydantic_ai
 import pytest
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langchain_core.tools import Tool
 from langgraph.types import interrupt
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
@@ -19,7 +21,7 @@ import mq9
 from mq9.integrations import openai_agents, recorded
 from mq9.integrations import pydantic_ai as pydantic_adapter
 from mq9.integrations.langgraph import graph_worker
-from mq9.integrations.schemas import with_defaults
+from mq9.integrations.schemas import Completed, with_defaults
 from mq9.testing import simulate
 from tests.integrations.frameworks.approval_graphs import Clerk
 from tests.integrations.frameworks.openai_models import call
@@ -113,6 +115,61 @@ async def test_question_without_defaults_still_replays(
         assert (len(paid), (await task.status()).warnings) == (1, 0)
 
 
+async def approval_of(worker: Any) -> Any:
+    outcome = await simulate(worker, "7", answers=lambda _: True)
+    assert outcome.state == "completed", outcome.reason
+    (question,) = outcome.questions
+    return question.value
+
+
+@pytest.mark.parametrize("way", [way for way in WAYS if way != "recorded"])
+async def test_approval_names_defaults_that_it_cannot_show(way: str) -> None:
+    async def refund(
+        order: int,
+        to: str = pydantic.Field(default_factory=lambda: "Rome"),
+        limit: float = math.inf,
+        pin: pydantic.SecretStr = "hunter2",  # type: ignore[assignment]
+    ) -> str:
+        """Refunds."""
+        return "done"
+
+    question = await approval_of(WAYS[way](refund))
+    (shown,) = question.get("action_requests", [question])
+    assert (arguments_in(question), shown["left_to_tool"]) == ({"order": 7}, ["to", "limit", "pin"])
+    assert "hunter2" not in json.dumps(question)
+
+
+@pytest.mark.parametrize("way", WAYS)
+async def test_default_that_is_too_large_fails_no_task(way: str) -> None:
+    shops = tuple(range(10**9, 10**9 + 5000))
+
+    async def refund(order: int, shops: tuple[int, ...] = shops) -> str:
+        """Refunds."""
+        return "done"
+
+    question = await approval_of(WAYS[way](refund))
+    assert (arguments_in(question), question["cut"]) == ({"order": 7}, True)
+
+
+async def test_recorded_tool_takes_defaults_without_json() -> None:
+    class Settings(pydantic.BaseModel):
+        connection: Any
+
+    settings = Settings(connection=object())
+
+    async def refund(
+        order: int, settings: Any = settings, limit: float = math.inf, tags: Any = frozenset("a")
+    ) -> None: ...
+
+    shown = arguments_in(await approval_of(with_recorded_tool(refund)))
+    assert shown == {"order": 7, "settings": "<Settings>", "limit": "<float>", "tags": ["a"]}
+
+
+async def test_review_of_a_custom_tool_without_parameters() -> None:
+    refund = Tool("refund", lambda _: "done", "Refunds.", metadata={"type": "custom_tool"})
+    assert arguments_in(await approval_of(with_middleware(refund))) == {"order": 7}
+
+
 async def test_question_of_a_graph_itself_gets_no_defaults() -> None:
     """It may omit an argument that the model has set."""
     question = {"approve": "refund", "arguments": {}}
@@ -155,6 +212,6 @@ def test_defaults_of_nested_arguments() -> None:
     schema = Basket.model_json_schema()
     given = {"lines": [{}, {"count": 2}], "gift": {}, "by_name": {"a": {}}}
     used = Basket.model_validate(given).model_dump(exclude={"password"})
-    assert with_defaults(given, [schema]) == used
-    assert with_defaults(given, [schema, Line.model_json_schema()]) == given
-    assert with_defaults("no JSON", [schema]) == "no JSON"
+    assert with_defaults(given, [schema]) == Completed(used, ("password",))
+    assert with_defaults(given, [schema, Line.model_json_schema()]) == Completed(given)
+    assert with_defaults("no JSON", [schema]) == Completed("no JSON")
