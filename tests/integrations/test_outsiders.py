@@ -151,6 +151,17 @@ async def test_gateway_approves_what_it_has_shown(client: mq9.Client, refunds: s
     assert await client.task(f"{refunds}/{task.id}").result() == [True, False]
 
 
+async def test_gateway_hides_who_has_answered_first(client: mq9.Client, refunds: str) -> None:
+    gateway = RemoteAgent(client, refunds, is_plain=True)
+    task = await gateway.send(request("", "order 7"), None)
+    assert isinstance(task, Task)
+    # Both read the question through one connection before either answers it.
+    answers = (gateway.send(with_constant_id(text, task.id), None) for text in ("yes", "no"))
+    _, late = await asyncio.gather(*answers, return_exceptions=True)
+    assert isinstance(late, InvalidParamsError)
+    assert str(late) == "the question is closed; read the task again"
+
+
 def with_constant_id(text: str, task_id: str) -> SendMessageRequest:
     wanted = request("", text, task_id=task_id)
     wanted.message.message_id = "m-2"

@@ -108,15 +108,10 @@ def is_approver_name(text: str) -> bool:
     return is_grantee(text) or text == OPERATOR_NAME
 
 
-def is_outsider(sender: Author | None) -> bool:
-    """Whether the client is a peer or holds a task token, and so only borrows a user's name."""
-    return sender is not None and not sender.groups.isdisjoint((BY_TASK_TOKEN, BY_PEER))
-
-
 def is_user(sender: Author) -> bool:
     """Whether the client is an authenticated user of this cluster, and so no peer or task token."""
     is_authenticated = sender.name != ANONYMOUS.principal.name
-    return is_authenticated and not is_outsider(sender)
+    return is_authenticated and sender.groups.isdisjoint((BY_TASK_TOKEN, BY_PEER))
 
 
 def is_approver(sender: Author | None, approvers: tuple[str, ...]) -> bool:

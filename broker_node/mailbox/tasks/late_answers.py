@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.state.approvals import AnswerRecord, is_outsider
+from broker_node.mailbox.state.approvals import AnswerRecord, is_user
 from broker_node.mailbox.state.task_record import Task, TaskEvent
 from broker_node.mailbox.tasks.answer_log import first_answer_after, last_answer
 from broker_node.mailbox.tasks.task_store import TaskStore
@@ -88,7 +88,7 @@ def _cause_in(event: TaskEvent, asked: TaskEvent) -> str:
 def _author_of(answered: AnswerRecord, reader: Author | None) -> str:
     if answered.is_default:
         return "the deadline's default"
-    if is_outsider(reader):
+    if reader is None or not is_user(reader):
         return "somebody"
     if answered.token_of:
         return f"a task token of {answered.token_of}"

@@ -9,7 +9,10 @@ import pytest
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.commands import send
 from tests.mailbox.tasks.task_mailboxes import Reply, TaskMailboxes
+from tests.mailbox.tasks.test_keyed_questions import asked
 
+__all__ = ["asked"]  # a fixture
+type Asked = tuple[Reply, Reply, str]
 NO_EFFECT = "this answer had no effect: "
 
 
@@ -84,6 +87,45 @@ def test_late_answer_hides_the_id_of_a_subtask(desk: TaskMailboxes) -> None:
     good(desk.update(desk.take("talk"), "completed"))
     assert late(desk, parent, question) == ("TASK_CHANGED", "boss has answered first")
     assert "boss has given the last answer" in late(desk, parent, None)[1]
+
+
+def test_late_answer_to_a_keyed_question(desk: TaskMailboxes, asked: Asked) -> None:
+    root, _, question = asked
+    good(desk.call("ANSWER", root, "boss", answer=True, id=question))
+    assert late(desk, root, question) == ("TASK_CHANGED", "boss has answered first")
+
+
+def test_late_answer_to_a_withdrawn_question(desk: TaskMailboxes, asked: Asked) -> None:
+    root, run, question = asked
+    desk.park_for(run, 60)
+    assert late(desk, root, question)[1] == "the question is closed"
+
+
+def test_late_answer_to_a_replaced_question(desk: TaskMailboxes, asked: Asked) -> None:
+    root, run, question = asked
+    ask(desk, root, run, "Something else?")
+    good(desk.approve(root, "so", "boss"))
+    assert late(desk, root, question)[1] == "the task has asked another question instead"
+
+
+def test_refusal_for_an_anonymous_client_has_no_name(desk: TaskMailboxes) -> None:
+    run = desk.start()
+    question = ask(desk, run, run)
+    good(desk.approve(run, "so", "boss"))
+    desk.grant("anonymous may send box")
+    body = {"answer": "late", "id": question}
+    reply = desk.client("anonymous").command(f"TASK.ANSWER.box.{run['task']}", body)
+    assert reply["error"] == f"{NO_EFFECT}somebody has answered first"
+
+
+def test_client_without_a_grant_learns_nothing(desk: TaskMailboxes) -> None:
+    run = desk.start()
+    question = ask(desk, run, run)
+    good(desk.approve(run, "so", "boss"))
+    desk.grant("eve may send talk")
+    by_send = send(desk.eve, b"late", task=run["task"], if_generation=question[1:])
+    for reply in (desk.answer(run, "late", id=question), by_send):
+        assert (reply["code"], "boss" in reply["error"]) == ("FORBIDDEN", False)
 
 
 def rights(desk: TaskMailboxes, run: Reply, user: str) -> set[bool]:
