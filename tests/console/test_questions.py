@@ -25,6 +25,13 @@ user vera password={hash_password("v secret")}
 vera may receive letters.>
 """
 CARDS = "[...document.querySelectorAll('.cards section')]"
+SEARCHES = """(async () => {
+  const [{ client }, { overview }] = [await import('./session.js'), await import('./overview.js')];
+  const [request, commands] = [client.request, []];
+  client.request = (...all) => (commands.push(all[0]), request.apply(client, all));
+  await overview({ state: %s, parts: [] }).finally(() => delete client.request);
+  return [...new Set(commands.filter((each) => /FIND|LS/.test(each)))];
+})()"""
 OFFERED = "[...document.querySelectorAll('main .answers button')].map((each) => each.innerText)"
 
 
@@ -147,8 +154,8 @@ def test_next_question_of_a_task_gets_its_own_card(
 
 def test_card_says_why_nobody_has_answered(tab: Browser, boss: RawClient) -> None:
     canceled, deleted = ask(boss, "Canceled?"), ask(boss, "Deleted?")
-    ask(boss, "Expired?", type="boolean", timeout_ms=2000)
-    ask(boss, "By default?", type="boolean", timeout_ms=2000, default=False)
+    ask(boss, "Expired?", type="boolean", timeout_ms=4000)
+    ask(boss, "By default?", type="boolean", timeout_ms=4000, default=False)
     show(tab, "inbox", "By default?")
     places = boxes(tab)
     for task in (canceled, deleted):
@@ -252,6 +259,17 @@ def test_overview_of_an_approver_links_to_the_inbox(
     see(tab, "1 question waits for your answer")
     tab.run(click("Open the inbox"))
     see(tab, "Refund?", "1 open question")
+
+
+def test_overview_makes_no_search_that_must_fail(
+    tab: Browser, boss: RawClient, server: ServerProcess
+) -> None:
+    ask(boss, "Refund?", type="boolean", approvers=["rita"])
+    log_in(tab, server, "rita", "")
+    see(tab, "1 question waits for your answer")
+    state: dict[str, Any] = {"questions": {"total": 1, "mailboxes": []}}
+    assert tab.run(SEARCHES % json.dumps(state)) == ["TASK.FIND"]
+    assert tab.run(SEARCHES % json.dumps(state | {"slots_unserved": 1})) == []
 
 
 def test_overview_of_a_tenants_approver_links_to_the_inbox(

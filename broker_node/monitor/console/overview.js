@@ -33,6 +33,7 @@ const CUT =
 const NONE = { total: 0, mailboxes: [] };
 
 let showsAll = false; // what needs attention, not only the first things
+const listers = new Map(); // by user: whether she may list the mailboxes
 
 const waiting = (number, noun) => `${plural(number, noun)} ${number === 1 ? "waits" : "wait"}`;
 
@@ -111,13 +112,16 @@ function almostFullItems({ mailboxes, quotas }) {
   ];
 }
 
-/** The user's own questions, and whether the inbox is her only way to them. Null without a user. */
+/** Asks once for each user, because every refusal is an event in the audit log. */
+async function mayList(user) {
+  if (!listers.has(user)) listers.set(user, (await findMailboxes({}, 1)) !== null);
+  return listers.get(user);
+}
+
+/** The user's own questions, and whether the inbox is her only way to them. */
 async function readInbox({ total }) {
-  if (!client.user) return null;
-  const own = await countAnswerable().catch(() => null); // the other problems still matter
-  if (!own) return null;
-  const hasListed = total > 0 && (await findMailboxes({}, 1).catch(() => null)) !== null;
-  return { ...own, isOnlyWay: !hasListed };
+  const own = await countAnswerable();
+  return { ...own, isOnlyWay: !(total > 0 && (await mayList(client.user))) };
 }
 
 const inboxLink = () => link("Open the inbox", ["inbox"], "button");
@@ -155,7 +159,9 @@ export async function overview({ state: newest, parts: [span], refresh }) {
   );
   const otherLetters = letters.mailboxes.filter((each) => each.count > (each.tasks ?? 0)); // failed tasks have their own rows
   const problems = [...brokerProblems(state), ...peerProblems(state)];
-  const inbox = state.isSilent ? null : await readInbox(questions);
+  // The search needs all slots, and must neither delay nor hide the report of an outage.
+  const canSearch = client.user && !state.isSilent && !state.slots_unserved;
+  const inbox = canSearch ? await readInbox(questions).catch(() => null) : null;
   const asking = Math.max(questions.total, inbox?.tasks ?? 0);
   const kinds = [
     state.isCut ? [[CUT, link("Search the tasks", ["tasks"], "button")]] : [],
