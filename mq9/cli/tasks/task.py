@@ -428,7 +428,8 @@ async def answer(
         # The id in `asked` proves nothing: a repeated command would find the next question.
         is_accepted = await task.answer(value, question=question, on_behalf_of=on_behalf_of)
         if not is_accepted:
-            raise click.ClickException(await late_text(task, question or (asked and asked.id)))
+            question_id = asked.id if asked else question
+            raise click.ClickException(await late_text(task, question_id))
     output.result({"answered": task_id}, None, as_json=session.json)
 
 

@@ -18,7 +18,7 @@ from mq9.protocol.repairs import UNSETTLED, Compensation
 from mq9.protocol.task_states import ENDED_WITHOUT_RESULT
 
 if TYPE_CHECKING:
-    from mq9 import Task, TaskNode, TaskStatus
+    from mq9 import Client, Task, TaskNode, TaskStatus
 
 app = click.Group()
 
@@ -44,12 +44,12 @@ async def compensate(session: MailboxSession, task_id: TaskId) -> None:
     Finished steps of a compensation are not repeated. Once it has succeeded, the task can be
     retried.
     """
-    async with _opened(session, task_id) as task:
+    async with _opened(session, task_id) as (client, task):
         status = await task.status()
         nodes = [each for each in await task.tree() if each.compensation in _CAN_RUN_AGAIN]
         if not all(each.id for each in nodes):
             raise click.ClickException(f"a subtask is not compensated, but {_FOR_READERS}")
-        tasks = [task.reader.client.task(each.id) for each in nodes]
+        tasks = [client.task(each.id) for each in nodes]
         if status.compensation in _CAN_RUN_AGAIN:
             tasks.append(task)
         if not tasks:
@@ -60,13 +60,13 @@ async def compensate(session: MailboxSession, task_id: TaskId) -> None:
 
 
 @asynccontextmanager
-async def _opened(session: MailboxSession, task_id: str) -> AsyncIterator[Task]:
+async def _opened(session: MailboxSession, task_id: str) -> AsyncIterator[tuple[Client, Task]]:
     """Yield the task, with the rights that `mq9 task show` has when it prints these commands."""
     async with session.open(task_id.partition("/")[0]) as client:
         task = task_of(client, task_id)
         if not client.needs_credentials:
             await use_owner_token(client, task.reader.address)
-        yield task
+        yield client, task
 
 
 async def _run_again(task: Task) -> str:
@@ -96,10 +96,10 @@ async def waive(session: MailboxSession, task_id: TaskId) -> None:
     A retry then repeats work that is not undone, such as a payment. The task records who has
     waived. Cancel a compensation task that is still open first.
     """
-    async with _opened(session, task_id) as task:
+    async with _opened(session, task_id) as (client, task):
         status = await task.status()
         fields = {"decision": "waive", "if_generation": status.generation}
-        address, msg_id = _present_address(task), task.reader.client.next_id()
+        address, msg_id = _present_address(task), client.next_id()
         await task.reader.command("TASK.DECIDE", fields, address=address, msg_id=msg_id)
     output.result({"waived": [task_id]}, task_id, as_json=session.json)
 
