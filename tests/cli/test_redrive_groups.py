@@ -6,6 +6,8 @@ import os
 import pty
 import subprocess
 import sys
+from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
@@ -13,7 +15,8 @@ import mq9
 from mq9.cli.mailboxes.redrive import GROUP
 from mq9.protocol.address import own_letters_address
 from tests.cli.conftest import Cli
-from tests.support.server import ServerProcess
+from tests.support.releases import BY_NAME, packages_of, running_in
+from tests.support.server import COMMAND, ServerProcess
 
 pytestmark = pytest.mark.slow
 
@@ -41,6 +44,29 @@ def test_letters_return_once_to_their_group(
     too_late = cli("delete", place, "3")
     assert "somebody has already returned it, so this had no effect" in too_late.err
     assert late.code == too_late.code != 0
+
+
+def test_letters_of_release_0_11_return_after_the_upgrade(
+    make_server: Callable[..., ServerProcess], tmp_path: Path
+) -> None:
+    old = [*running_in(packages_of(BY_NAME["0.11"], tmp_path / "old")), *COMMAND]
+    server = make_server(command=old, embedding="none").start()
+    with mq9.connect_sync(server.url) as client:
+        client.mailbox_create("box", dead_letter="failed")
+        client.send("box", "order")
+        for group, outcome in (("audit", "done"), ("billing", "dead")):
+            client.fetch("box", group_name=group, deliver="earliest")
+            client.ack("box", group, [1], outcome=outcome)
+    assert "MESSAGE_NOT_FOUND" in Cli(server.url)("delete", "failed", "2").err
+    server.stop()
+    server.command = COMMAND
+    cli = Cli(server.start().url)
+
+    assert "does not name the group" in cli("dlq", "redrive", "failed", "--all").err
+    assert cli.ok("dlq", "redrive", "failed", "--all", "--fallback-group", "billing").out == "1\n"
+    with mq9.connect_sync(server.url) as client:
+        assert client.query("failed") == client.fetch("box", group_name="audit") == []
+        assert [each.text for each in client.fetch("box", group_name="billing")] == ["order"]
 
 
 def test_purge_removes_the_messages_that_it_has_counted(

@@ -1,6 +1,6 @@
 // Reads, counts and deletes stored messages, and describes dead letters and quarantined messages.
 import { forEach, Outcome } from "./selection.js";
-import { client, unless } from "./session.js";
+import { client } from "./session.js";
 import { plural } from "./ui.js";
 
 export const DEAD = "mq9-dead-letter-";
@@ -72,7 +72,7 @@ export async function idsOf(address, last, wanted) {
 
 /** What has become of these letters: `{msg_id, stored, action, text}` for each. */
 export async function outcomesOf(address, ids) {
-  // A leader of release 0.11 can only show whether a letter exists.
+  // A leader of release 0.11 ignores `outcomes_of`, and can only show whether a letter exists.
   const lookUp = async (id) => ({
     msg_id: id,
     stored: (await read(address, id, 1))[0]?.msg_id === id,
@@ -80,10 +80,8 @@ export async function outcomesOf(address, ids) {
   const outcomes = [];
   for (let at = 0; at < ids.length; at += BATCH) {
     const batch = ids.slice(at, at + BATCH);
-    const reply = await client
-      .request(`MSG.QUERY.${address}`, { outcomes_of: batch })
-      .catch(unless("INVALID_REQUEST"));
-    outcomes.push(...(reply?.outcomes ?? (await forEach(batch, lookUp))));
+    const reply = await client.request(`MSG.QUERY.${address}`, { outcomes_of: batch, limit: 1 });
+    outcomes.push(...(reply.outcomes ?? (await forEach(batch, lookUp))));
   }
   return outcomes;
 }

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from mq9.errors import Mq9Error, NotFound, RequestError, error
+from mq9.errors import Mq9Error, NotFound, error
 
 if TYPE_CHECKING:
     from mq9.client.client import Client
@@ -48,17 +48,15 @@ async def outcomes_of(client: Client, address: str, msg_ids: Iterable[int]) -> l
     """Return the outcome of each of these letters, in the order of the ids."""
     outcomes: list[LetterOutcome] = []
     for batch in batched(sorted(msg_ids), _IDS_MAX, strict=False):
-        try:
-            reply = await client.command("MSG.QUERY", address, fields={"outcomes_of": batch})
-        except RequestError as failure:
-            if failure.code != "INVALID_REQUEST":
-                raise
-            # A leader of release 0.11 can only show whether a letter exists.
-            for each in batch:
-                is_stored = await message_with_id(client, address, each) is not None
-                outcomes.append(LetterOutcome(each, is_stored))
-        else:
+        # A leader of release 0.11 ignores `outcomes_of`, and replies with `limit` messages.
+        fields = {"outcomes_of": batch, "limit": 1}
+        reply = await client.command("MSG.QUERY", address, fields=fields)
+        if "outcomes" in reply:
             outcomes += msgspec.convert(reply["outcomes"], list[LetterOutcome])
+            continue
+        for each in batch:
+            is_stored = await message_with_id(client, address, each) is not None
+            outcomes.append(LetterOutcome(each, is_stored))
     return outcomes
 
 
