@@ -20,12 +20,13 @@ import { addressOf, client, collect, findMailboxes, nameOf, namesHint, unless } 
 import { ENDED } from "./states.js";
 import { withLocalTimes } from "./time.js";
 import { totalsView } from "./totals.js";
-import { ago, badge, count, h, keyed, link, plural, set, table } from "./ui.js";
+import { ago, badge, count, h, keyed, keysInUse, link, plural, set, table } from "./ui.js";
 import { isSealed } from "./values.js";
 import { beginningOf, isShort, questionText, wordingView } from "./wording.js";
 
 const MAILBOXES_MAX = 1000; // whose tasks are in one list
 const PAGE = 50;
+const PAGES_IN_USE = 10; // that a list reads to keep the selected tasks, which newer ones push down
 const BUTTONS_MAX = 5; // choices in a row of the list
 const FOUND_MAX = 2000; // tasks that a search in all mailboxes reads
 const STATES_OF_WAITS = {
@@ -110,13 +111,16 @@ export const ACTIONS = [
   },
 ];
 
+const keyOf = ({ mail_address: address, task }) => `${address}/${task}`;
+
 /** The latest tasks of the mailbox `address` or, if it is empty, of all mailboxes. */
 export async function tasks(context) {
   const { state, parts, refresh, isShown } = context;
   const [address = "", tab, query = "", shown] = parts;
   const filters = new Filters(address, tab, query);
   const limit = Number(shown) || PAGE;
-  const { found, hint, filter, mailbox } = await findTasks(filters, limit + 1, state);
+  const wanted = keysInUse().size > 0 ? PAGES_IN_USE * limit : limit;
+  const { found, hint, filter, mailbox } = await findTasks(filters, wanted + 1, state);
   found.sort((one, other) => other.updated_ms - one.updated_ms);
   const covered = async () =>
     mailbox ? [[mailbox]] : mailboxesWith(filter.state, state, filters.agent);
@@ -131,6 +135,8 @@ export async function tasks(context) {
     refresh,
     isShown,
   };
+  const inUse = keysInUse();
+  const listed = found.filter((each, at) => at < limit || inUse.has(keyOf(each)));
   return [
     h("h1", "Tasks in ", address ? link(name, ["mailbox", address]) : "all mailboxes"),
     filters.tabs(),
@@ -141,7 +147,7 @@ export async function tasks(context) {
       filters.view(),
       found.length > 0 && context.part("totals", (follow) => totalsView(totals, follow)),
     ),
-    await taskTable(found.slice(0, limit), filters, { filter, refresh }),
+    await taskTable(listed, filters, { filter, refresh }),
     found.length > limit && link("Show more", [...filters.parts(), 2 * limit], "button"),
   ];
 }
@@ -314,10 +320,7 @@ async function taskTable(list, filters, search) {
     await forEach(list, async (each) => (each.agent ||= await nameOf(each.mail_address)));
   const withKey = list.some((each) => each.key);
   const rows = list.map((each) => [
-    keyed(
-      h("div.selectable", checkBox(selection, each), taskLink(each)),
-      `${each.mail_address}/${each.task}`,
-    ),
+    keyed(h("div.selectable", checkBox(selection, each), taskLink(each)), keyOf(each)),
     set(h("div.result.input", each.input_preview ?? "–"), { title: each.input_preview ?? "" }),
     ...(withMailbox
       ? [link(each.agent || each.mail_address, ["mailbox", each.mail_address], "name")]
