@@ -2,14 +2,26 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.access.gateway_keys import DOCUMENT as TENANTS
+from tests.access.gateway_keys import KEYS
 from tests.broker.console_tasks import BOX, DOCUMENT, boss, see, submit, take, update
+from tests.conftest import MakeServer
 from tests.console.pages import COUNT_REQUESTS, advance, plan, shows, tab, visit
 from tests.support.browser import Browser
-from tests.support.console import checked_command, click, confirm, control, refresh, text_has
+from tests.support.console import (
+    checked_command,
+    click,
+    confirm,
+    control,
+    fill_in,
+    refresh,
+    text_has,
+)
 from tests.support.raw import RawClient
 from tests.support.server import ServerProcess
 
@@ -154,3 +166,66 @@ def test_new_messages_do_not_push_out_an_opened_one(tab: Browser, boss: RawClien
     refresh(tab)
     assert shows(tab, "61 messages")
     assert tab.run("main.querySelector('details[open] pre')?.innerText") == "first letter"
+
+
+def test_new_tasks_do_not_push_out_a_selected_one(tab: Browser, boss: RawClient) -> None:
+    submit(boss, mq9_msg_id="oldest")
+    visit(tab, f"tasks/{BOX}/open", "oldest")
+    tab.run("main.querySelector('.selectable input').click()")
+    for _ in range(60):
+        submit(boss)
+    refresh(tab)
+    assert shows(tab, "oldest")
+    assert shows(tab, "1 selected")
+
+
+def test_only_repeated_slowness_lengthens_the_rest(tab: Browser, boss: RawClient) -> None:
+    visit(tab, "inbox", "0 open questions")
+    tab.run(
+        "import('./session.js').then(({ client }) => {"
+        " const request = client.request.bind(client);"
+        " client.request = (...all) => advance(8000).then(() => request(...all)) })"
+    )
+    tab.run(COUNT_REQUESTS)
+    refresh(tab)
+    tab.run("requests.length = 0")
+    advance(tab, 4)
+    tab.wait_for("requests.length > 0")
+    refresh(tab)
+    tab.run("requests.length = 0")
+    advance(tab, 60)
+    assert tab.run("requests") == []
+
+
+def test_pages_of_a_tenant_follow_only_its_own_things(
+    chromium: Browser, start_server: MakeServer, tmp_path: Path
+) -> None:
+    (tmp_path / "tenants").write_text(TENANTS)
+    server = start_server(access_file=str(tmp_path / "tenants"), monitor_port=0)
+    clients = {name: server.raw(auth_token=KEYS[name][0]) for name in ("acme", "beta")}
+
+    def add(number: int) -> None:
+        for tenant, client in clients.items():
+            box = f"{tenant[::-1]}{number}"
+            checked_command(client, "MAILBOX.CREATE", {"name": box})
+            checked_command(client, "AGENT.REGISTER", {"name": box, "mailbox": box})
+            checked_command(client, f"SCHEDULE.SET.{box}", {"name": box, "every": 3600})
+            checked_command(client, f"MSG.SEND.{box}", b"x", mq9_task="new")
+            update(client, take(client, box), "failed", box, reason="broken")
+            checked_command(client, f"MSG.SEND.{box}", b"x", mq9_task="new")
+            take(client, box)
+
+    chromium.open(f"{server.monitor_url}/console/")
+    see(chromium, "Log in first")
+    chromium.run(click("Log in", "header"))
+    chromium.run(f"{fill_in('secret', KEYS['acme'][0])}; {confirm()}")
+    chromium.wait_for(control("Log out acme", "header"))
+    add(0)
+    pages = ("mailboxes", "", "agents", "tasks//all", "schedules", "workers")
+    for number, page in enumerate(pages, 1):
+        visit(chromium, page, "emca0")
+        add(number)
+        refresh(chromium)
+        see(chromium, f"emca{number}")
+        assert not shows(chromium, "ateb")
+        assert not shows(chromium, "not up to date")

@@ -16,7 +16,10 @@ for (const type of ["pointermove", "pointerdown", "keydown", "focusin"]) {
   const isKey = !type.startsWith("pointer");
   main.addEventListener(type, () => (latest = { isKey, ms: performance.now() }), true);
 }
-dialog.addEventListener("close", () => (dialogEndMs = performance.now()));
+// The event `close` can come later than the outcome of the dialog.
+new MutationObserver(() => (dialogEndMs = performance.now())).observe(dialog, {
+  attributeFilter: ["open"],
+});
 
 export const focusPage = () => main.focus({ preventScroll: true });
 

@@ -7,13 +7,13 @@
 //   update()            do at once what the timer does
 //   part(name, create)  a costly element. `create(follow)` makes it once; its timer is slower
 //   isShown()           false once the page has been left, or drawn anew
-import { calm, closeGaps, steadily } from "./aim.js";
+import { calm, closeGaps, isBehindDialog, steadily } from "./aim.js";
 import { keyed, merge, noteDrawings, standIn } from "./merge.js";
 import { clockText } from "./time.js";
 import { h, set } from "./ui.js";
 
-// After each run, a timer rests for `restMs`, or for `factor` times the duration of the run. So one
-// tab never takes more than a small share of a broker's time.
+// After each run, a timer rests for `restMs`, or for `factor` times the cost of a run. So one tab
+// never takes more than a small share of a broker's time.
 const PAGE_PACE = { restMs: 5000, factor: 10 };
 const FOLLOW_PACE = { restMs: 3000, factor: 10 };
 const PART_PACE = { restMs: 15_000, factor: 20 };
@@ -29,6 +29,7 @@ let visit = null;
 class Timer {
   problem = null; // why the latest run has not made the page current
   currentMs = Date.now(); // when it was current
+  #latestMs = 0; // the duration of the latest run
   #timeout = null;
   #running = null;
   #queued = null;
@@ -39,9 +40,12 @@ class Timer {
 
   rest(durationMs = 0) {
     const { restMs, factor } = this.pace;
+    // One slow run, as during a failover, says nothing about the cost of the next one.
+    const costMs = Math.min(durationMs, this.#latestMs);
+    this.#latestMs = durationMs;
     clearTimeout(this.#timeout);
     this.isDue = false;
-    this.#timeout = setTimeout(() => this.#onDue(), Math.max(restMs, factor * durationMs));
+    this.#timeout = setTimeout(() => this.#onDue(), Math.max(restMs, factor * costMs));
   }
 
   async #onDue() {
@@ -69,8 +73,7 @@ class Timer {
     const late = setTimeout(isLate, LATE_MS);
     try {
       await this.run();
-      // The wait for a broker that was away says nothing about the cost of a run.
-      this.rest(this.problem ? 0 : performance.now() - startMs);
+      this.rest(performance.now() - startMs);
       this.currentMs = Date.now();
       this.#report(null);
     } catch (failure) {
@@ -91,6 +94,7 @@ class Timer {
 /** One page, from its first drawing until it is left or drawn anew. */
 class Visit {
   timers = [];
+  isRequested = false; // see the function of this name
   #source;
   #update = null; // what the page has given to `follow`
   #parts = new Map(); // by name
@@ -104,6 +108,7 @@ class Visit {
   isShown = () => visit === this;
 
   async start(isSamePage) {
+    this.isRequested = !isSamePage || isBehindDialog();
     const startMs = performance.now();
     const drawing = await this.#draw().catch((failure) => this.#failureView(failure));
     if (!this.isShown()) return;
@@ -149,6 +154,7 @@ class Visit {
   }
 
   async #refresh() {
+    this.isRequested = false;
     if (this.#update) return this.#update();
     await this.#source.prepare();
     if (!this.isShown()) return;
@@ -200,6 +206,9 @@ export function clear() {
   page.replaceChildren();
   main.replaceChildren();
 }
+
+/** Whether a link or a dialog has caused this drawing, and no refresh has followed it. */
+export const isRequested = () => visit?.isRequested ?? true;
 
 /** Refresh the page and its parts without waiting for their timers. */
 export const refreshNow = () => Promise.all(visit?.timers.map((each) => each.runNow()) ?? []);

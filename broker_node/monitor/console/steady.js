@@ -1,21 +1,28 @@
 // A click, a tap or a key acts only on the control at which it was aimed. If another one has taken
 // that place, the input is refused once, and the person is told.
-import { ACTING, CONTROLS, isBehindDialog, meaningOf } from "./aim.js";
+import { ACTING, CONTROLS, meaningOf } from "./aim.js";
 import { notify } from "./dialog.js";
+import { isRequested } from "./refresh.js";
 
-const NOTICE_MS = 10_000; // a person can need this long from aiming to acting
-const REACTION_MS = 1000; // even a person who watches the page needs this long to see a change
-const WITHOUT_DIALOG = ".answers button";
+// How long a person can need to notice that another control has taken a place. A change between
+// controls that look alike is easy to miss. An answer is final; other buttons lead to a dialog.
+const ANSWER_NOTICE_MS = { alike: 10_000, different: 1000 };
+const OTHER_NOTICE_MS = { alike: 3000, different: 0 };
 const MOVED = "The page has just changed, so nothing was sent. Read it, and try again.";
 const GONE = "This is not current any more, so nothing was sent.";
 
 const main = document.getElementById("main");
-let seen = new Map(); // by visible control, in the order of the Tab key: {meaning, box, sinceMs}
+const dialog = document.getElementById("dialog");
+// A *place* is {meaning, kind, box, sinceMs}. A *change* is {changeMs, isOwn}.
+let seen = new Map(); // by visible control, in the order of the Tab key: its place
 let seenScrollY = 0;
 let seenHash = null; // of the page that `main` shows
-let vacated = []; // the places that controls have left: {meaning, box, untilMs, isUnderPointer}
-let tabOrder = null; // as it was before a change: {meanings, focus, focusIndex, untilMs}
+let vacated = []; // the places that controls have left, each with its change and `isUnderPointer`
+let tabOrders = []; // as they were until a change: {places, focus, focusIndex}, with that change
 let pointer = null; // of the mouse
+let movedMs = -Infinity; // when a mouse or a finger has come to a new point
+let latestPoint = null;
+let isTabbing = false;
 let focused = null; // the control that had the focus last, even if it has left the page
 let used = null; // the control that has acted last
 let clicked = null; // the control that has got the latest single click
@@ -24,10 +31,17 @@ let input = null; // the latest event of the person
 const isInside = (point, box) =>
   point.x >= box.left && point.x <= box.right && point.y >= box.top && point.y <= box.bottom;
 const isSamePlace = (one, other) => Math.hypot(one.x - other.x, one.y - other.y) < 2;
+const isAnswer = (control) => control.matches(".answers button");
+
+/** Equal for controls that look alike; null for those that start no action, such as links. */
+function kindOf(control) {
+  if (isAnswer(control)) return "an answer";
+  return control.matches(ACTING) ? control.textContent : null;
+}
 
 function forgetChanges() {
   vacated = [];
-  tabOrder = null;
+  tabOrders = [];
 }
 
 /** `isExpected`: the person has caused the change, as by scrolling or by opening a page. */
@@ -42,69 +56,79 @@ function look(isExpected) {
     const same = byMeaning.get(meaning)?.find((each) => isSamePlace(each.box, box));
     const ownMs = before.get(control)?.sinceMs ?? -Infinity;
     const sinceMs = same?.sinceMs ?? (isExpected ? ownMs : performance.now());
-    seen.set(control, { meaning, box, sinceMs });
+    seen.set(control, { meaning, kind: kindOf(control), box, sinceMs });
     stayed.add(same);
   }
   seenScrollY = scrollY;
   if (isExpected) return;
+  const change = { changeMs: performance.now(), isOwn: isRequested() || dialog.open };
   // Nobody aims at a control that has done its work and left.
   const isSpent = (control) => control === used && !seen.has(control);
   for (const [control, place] of before)
-    if (!stayed.has(place) && !isSpent(control)) noteVacated(place);
-  if (before.has(focused) && !isSpent(focused) && !isBehindDialog()) noteTabOrder(before);
+    if (!stayed.has(place) && !isSpent(control)) noteVacated(place, change);
+  if (before.has(focused) && !isSpent(focused) && !change.isOwn) noteTabOrder(before, change);
 }
 
-const isRemembered = (place) => place.isUnderPointer || performance.now() < place.untilMs;
+const isRecent = ({ changeMs }) => performance.now() - changeMs < ANSWER_NOTICE_MS.alike;
 
-function noteVacated({ meaning, box }) {
-  const isAiming = !isBehindDialog();
-  vacated.push({
-    meaning,
-    box,
-    untilMs: performance.now() + (isAiming ? NOTICE_MS : REACTION_MS),
-    isUnderPointer: isAiming && pointer !== null && isInside(pointer, box),
-  });
+function noteVacated(place, change) {
+  const isUnderPointer = !change.isOwn && pointer !== null && isInside(pointer, place.box);
+  vacated.push({ ...place, ...change, isUnderPointer });
 }
 
-function noteTabOrder(before) {
-  const meanings = [...before.values()].map((each) => each.meaning);
-  const isUnchanged = String(meanings) === String([...seen.values()].map((each) => each.meaning));
-  if (isUnchanged) return;
-  const focusIndex = [...before.keys()].indexOf(focused);
+function noteTabOrder(before, change) {
+  const meaningsIn = (places) => String([...places.values()].map((each) => each.meaning));
+  if (meaningsIn(before) === meaningsIn(seen)) return;
   const isFocusLost = [main, document.body].includes(document.activeElement);
   if (isFocusLost && seen.has(focused)) return; // the person has left the control on purpose
-  const untilMs = isFocusLost ? Infinity : performance.now() + NOTICE_MS;
-  const isPending = tabOrder !== null && performance.now() < tabOrder.untilMs;
-  const focus = isFocusLost ? null : document.activeElement;
-  if (!isPending || isFocusLost) tabOrder = { meanings, focus, focusIndex, untilMs };
+  tabOrders.push({
+    places: [...before.values()],
+    focus: isFocusLost ? null : document.activeElement,
+    focusIndex: [...before.keys()].indexOf(focused),
+    ...change,
+  });
 }
 
 function onChange() {
   const isOwnDoing = input !== null && input.eventPhase !== Event.NONE;
   const isNewPage = seenHash !== location.hash;
-  vacated = vacated.filter(isRemembered);
+  vacated = vacated.filter((each) => each.isUnderPointer || isRecent(each));
+  tabOrders = tabOrders.filter((each) => each.focus === null || isRecent(each));
   if (isNewPage) forgetChanges();
   look(isNewPage || isOwnDoing);
   seenHash = main.hasChildNodes() && !main.inert ? location.hash : null;
 }
 
+/** Whether a person can have missed that `control` has taken the place of another one. */
+function isEasyToMiss(control, place, { changeMs, isOwn }) {
+  const { alike, different } = isAnswer(control) ? ANSWER_NOTICE_MS : OTHER_NOTICE_MS;
+  const isAlike = !isOwn && place.kind === kindOf(control);
+  return performance.now() - changeMs < (isAlike ? alike : different);
+}
+
 /** Whether the same keys would have led to another control before the page changed. */
 function isKeyMisled(control) {
-  if (tabOrder === null || performance.now() > tabOrder.untilMs) return false;
-  const { meanings, focus, focusIndex } = tabOrder;
   const order = [...seen.keys()];
-  if (!seen.has(focus)) return true;
-  const steps = order.indexOf(control) - order.indexOf(focus);
-  return (meanings[focusIndex + steps] ?? meaningOf(control)) !== meaningOf(control);
+  return tabOrders.some(({ places, focus, focusIndex, ...change }) => {
+    if (!seen.has(focus)) return isAnswer(control);
+    const meant = places[focusIndex + order.indexOf(control) - order.indexOf(focus)];
+    return meant && meant.meaning !== meaningOf(control) && isEasyToMiss(control, meant, change);
+  });
+}
+
+/** Whether a button has just come to a pointer that was not moved to it. */
+function isUnaimed(control) {
+  const sinceMs = seen.get(control)?.sinceMs;
+  return movedMs < sinceMs && performance.now() - sinceMs < ANSWER_NOTICE_MS.different;
 }
 
 function isPointerMisled(control, { clientX: x, clientY: y }) {
-  const isFresh = performance.now() - seen.get(control)?.sinceMs < REACTION_MS;
-  if (isFresh && control.matches(WITHOUT_DIALOG)) return true;
+  if (isAnswer(control) && isUnaimed(control)) return true;
   const meaning = meaningOf(control);
-  return vacated.some(
-    (place) => isRemembered(place) && isInside({ x, y }, place.box) && place.meaning !== meaning,
-  );
+  const wasAimedAt = (place) => place.isUnderPointer && (place.kind !== null || isAnswer(control));
+  return vacated
+    .filter((place) => isInside({ x, y }, place.box) && place.meaning !== meaning)
+    .some((place) => wasAimedAt(place) || isEasyToMiss(control, place, place));
 }
 
 /** Why this click must not act; null if it may. A key has `detail` 0, like a script's click. */
@@ -121,7 +145,7 @@ function onClick(event) {
   if (!control) return;
   const refusal = refusalOf(event, control);
   used = refusal ? null : control;
-  if (event.isTrusted) tabOrder = null;
+  if (event.isTrusted) tabOrders = [];
   if (!refusal) return;
   stop(event);
   if (refusal === MOVED) forgetChanges();
@@ -141,6 +165,20 @@ function onAnyClick(event) {
   if (event.detail > 1 && control && !isRepeated) stop(event);
 }
 
+function onFocus({ target }) {
+  if (target === main || target === focused) return;
+  focused = target;
+  if (!isTabbing) tabOrders = []; // as with a screen reader, which goes straight to a control
+}
+
+function onPointer({ pointerType, clientX: x, clientY: y }) {
+  const point = { x, y };
+  if (!latestPoint || !isSamePlace(latestPoint, point)) movedMs = performance.now();
+  latestPoint = point;
+  pointer = pointerType === "touch" ? null : point;
+  for (const place of vacated) place.isUnderPointer &&= isInside(point, place.box);
+}
+
 const observer = new MutationObserver(onChange);
 observer.observe(main, {
   subtree: true,
@@ -150,14 +188,13 @@ observer.observe(main, {
 });
 document.addEventListener("click", onAnyClick, true);
 main.addEventListener("click", onClick, true);
-main.addEventListener("focusin", ({ target }) => target !== main && (focused = target));
+main.addEventListener("focusin", onFocus);
+addEventListener("keydown", ({ key }) => (isTabbing = key === "Tab"), true);
+addEventListener("keyup", () => (isTabbing = false), true);
 for (const type of ["input", "change", "toggle"])
   main.addEventListener(type, (event) => ((input = event), look(true)), true);
-addEventListener("pointermove", ({ pointerType, clientX: x, clientY: y }) => {
-  pointer = pointerType === "touch" ? null : { x, y };
-  for (const place of vacated) place.isUnderPointer &&= isInside({ x, y }, place.box);
-});
-addEventListener("pointerdown", () => (tabOrder = null)); // the pointer sets the focus anew
+for (const type of ["pointermove", "pointerdown"]) addEventListener(type, onPointer);
+addEventListener("pointerdown", () => (tabOrders = [])); // the pointer sets the focus anew
 addEventListener("resize", () => look(true));
 addEventListener("scroll", () => {
   if (scrollY === seenScrollY) return; // the console has scrolled, to keep something in its place
