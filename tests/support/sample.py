@@ -57,6 +57,10 @@ CASES_MAX: Final = {
     "tests/protocols/kafka/test_audit.py": 1,
     "tests/protocols/mqtt/test_clients.py::test_mqtt_js_works_as_a_device": 2,
     # The same check with other settings.
+    "tests/console/test_logout.py::test_draft_outlasts_an_ended_login_for_its_user": 1,
+    "tests/console/test_logout.py::test_logout_reaches_a_tab_that_is_away": 3,
+    "tests/console/test_logout.py::test_old_tab_neither_joins_nor_ends_the_next_login": 1,
+    "tests/console/test_logout.py::test_tab_that_was_away_keeps_its_login": 2,
     "tests/policy/test_model_faults.py::test_each_fault_has_the_effect_of_its_cause": 2,
     "tests/policy/test_model_faults.py::test_message_behind_an_undecidable_one_arrives_once": 8,
     "tests/broker/test_clock_processes.py": 1,
