@@ -46,7 +46,7 @@ def test_each_command_with_fields_refuses_an_unknown_one(broker: InProcessBroker
         ("MSG.FETCH.box", {"num_msgs": 1}, "did you mean `config.num_msgs`?"),
         ("MSG.FETCH.box", {"config": {"maxWaitMs": 0}}, "did you mean `config.max_wait_ms`?"),
         ("MSG.ACK.box", {"sends": [{"to": "box", "paylod": "x"}]}, "mean `sends.payload`?"),
-        ("TASK.CANCEL.box.1", {"why": "late"}, "`why`; the fields are reason"),
+        ("TASK.CANCEL.box.1", {"why": "late"}, "`why`; the fields are reason, if_retries"),
     ],
 )
 def test_error_names_the_nearest_field(

@@ -471,14 +471,9 @@ class RemoteAgent:
         except TaskEnded:
             raise UnsupportedOperationError("the task has ended") from None
         except RequestError as failure:
-            if question is not None and failure.code == "FORBIDDEN":
-                raise InvalidParamsError(refused_text(failure)) from None
-            if question is not None and failure.code == "TASK_CHANGED":
-                # The broker's text names who has answered, which is not for outside callers.
-                raise InvalidParamsError("the question is closed; read the task again") from None
-            if question is None or failure.code != "INVALID_REQUEST":
+            if question is None or (refusal := _refusal_of_answer(failure)) is None:
                 raise
-            raise InvalidParamsError(failure.text) from None
+            raise InvalidParamsError(refusal) from None
         self._shown.add_message(msg_id)
         return _Sent(task, generation, 0 if reply.get("duplicate") else reply["generation"])
 
@@ -639,6 +634,16 @@ def a2a_errors() -> Iterator[None]:
     except Exception as failure:  # a bug; the client must not see its details
         log.exception("a request to an A2A agent has failed")
         raise InternalError("unexpected error") from failure
+
+
+def _refusal_of_answer(failure: RequestError) -> str | None:
+    """Return what a caller learns about its refused answer, or None if it is not at fault."""
+    if failure.code == "FORBIDDEN":
+        return refused_text(failure)
+    if failure.code == "TASK_CHANGED":
+        # The broker's text names who has answered, which is not for outside callers.
+        return "the question is closed; read the task again"
+    return failure.text if failure.code == "INVALID_REQUEST" else None
 
 
 def _is_own(question: dict[str, Any] | None) -> bool:
