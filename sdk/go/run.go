@@ -395,8 +395,7 @@ func (t *RunningTask) quotesError(reason string) bool {
 	return slices.ContainsFunc(failures, func(err error) bool {
 		var failed *TaskFailed
 		isDeliberate := isRetryLater(err) || errors.As(err, &failed) && !failed.isRaised()
-		text := errorText(err)
-		return !isDeliberate && text != "" && strings.Contains(reason, text)
+		return !isDeliberate && hasTextOf(reason, err)
 	})
 }
 

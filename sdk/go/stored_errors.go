@@ -193,6 +193,13 @@ func errorText(err error) string {
 	) // JSON replaces invalid UTF-8 in the same way
 }
 
+// hasTextOf reports whether a reason quotes an error, also one with invalid UTF-8, or one that
+// errorText cuts inside a character.
+func hasTextOf(reason string, err error) bool {
+	text := strings.TrimRight(errorText(err), "\uFFFD")
+	return text != "" && strings.Contains(string([]rune(reason)), text)
+}
+
 // restore returns the error for a replay. A stand-in calls pause if it cannot answer errors.Is or
 // errors.As.
 func (s *storedError) restore(pause func(reason string)) error {
