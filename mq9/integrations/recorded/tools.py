@@ -72,7 +72,9 @@ def tool(function: Any = None, /, **options: Unpack[Options]) -> Any:
     wrapper = call_async if inspect.iscoroutinefunction(function) else call_blocking
     # Some frameworks look up the names in annotations in the module of the wrapper.
     with suppress(NameError, TypeError):
-        wrapper.__annotations__ = get_type_hints(function, include_extras=True)
+        hints = get_type_hints(function, include_extras=True)
+        # A further `wraps` copies this function, which assigning `__annotations__` would delete.
+        wrapper.__annotate__ = lambda _format: dict(hints)
     return wrapper
 
 

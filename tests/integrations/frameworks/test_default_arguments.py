@@ -165,6 +165,13 @@ async def test_recorded_tool_takes_defaults_without_json() -> None:
     assert shown == {"order": 7, "settings": "<Settings>", "limit": "<float>", "tags": ["a"]}
 
 
+def test_wrapper_of_a_recorded_tool_has_its_parameters() -> None:
+    """The tool decorator of Anthropic's SDK builds its schema in this way."""
+    checked = pydantic.validate_call(recorded.tool(refund_with([])))
+    amount = pydantic.TypeAdapter(checked).json_schema()["properties"]["amount"]
+    assert (amount["type"], amount["default"]) == ("integer", 250)
+
+
 async def test_review_of_a_custom_tool_without_parameters() -> None:
     refund = Tool("refund", lambda _: "done", "Refunds.", metadata={"type": "custom_tool"})
     assert arguments_in(await approval_of(with_middleware(refund))) == {"order": 7}
