@@ -347,7 +347,7 @@ class TaskBulkRequest(TaskCountRequest, kw_only=True):
 
 
 class QueryRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of MSG.QUERY."""
+    """The body of MSG.QUERY. No default may be None, because a null selects the text encoding."""
 
     key: str | UnsetType | None = UNSET
     tags: list[str] | str | UnsetType | None = UNSET
@@ -358,7 +358,7 @@ class QueryRequest(msgspec.Struct, forbid_unknown_fields=True):
     paged: bool | UnsetType | None = UNSET
     end_id: int | UnsetType | None = UNSET
     # mq9 extension: in place of messages, the reply says what has become of these letters
-    outcomes_of: Annotated[list[Count], msgspec.Meta(max_length=1000)] | None = None
+    outcomes_of: Annotated[list[Count], msgspec.Meta(max_length=1000)] | UnsetType | None = UNSET
 
 
 class ListRequest(msgspec.Struct, forbid_unknown_fields=True):

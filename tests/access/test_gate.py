@@ -185,7 +185,7 @@ HTTP: Final = {
     "/console/login": "a code from the data directory, which works once",
     "/console/connect": "an ordinary connection",
     "/console": "a redirection",
-    **dict.fromkeys(("/console/", "/console/{name:[a-z]+[.][a-z]+}"), "a file"),
+    **dict.fromkeys(("/console/", "/console/{name:[a-z_]+[.][a-z]+}"), "a file"),
 }
 
 # Code that opens a mailbox without `Request.mailbox`, or stores a message there, and why it may do this.
@@ -197,6 +197,8 @@ PLACES: Final = {
     "broker_node/commands/quarantine.py": "creates the quarantine that the access document names",
     "broker_node/commands/handlers/mailbox_create.py": "the gate decides about the name, and then the handler about the owner",
     "broker_node/commands/handlers/mailbox_remove.py": "the id of a mailbox, with a grant for $mailboxes.ID",
+    "broker_node/commands/handlers/msg_delete.py": "finds the mailbox of the request again, after a wait",
+    "broker_node/mailbox/operations/returns.py": "reads only the groups; the gate decides about `sends`",
     "broker_node/commands/handlers/msg_send.py": "`Request.mailbox`",
     "broker_node/commands/handlers/object_get.py": "only for the name in the audit log",
     "broker_node/commands/handlers/tenant_state.py": "a user who may manage $access can give itself each grant",

@@ -36,7 +36,7 @@ def handle(request: Request) -> None:
     body = decode(query_decoder, request.payload)
     partition = request.partition
     mailbox = request.mailbox()
-    if body.outcomes_of is not None:
+    if isinstance(body.outcomes_of, list):
         partition.run_scan(request, mailbox, reply_with_outcomes(request, body.outcomes_of))
         return
     encoding = query_encoding(

@@ -11,8 +11,9 @@ from mq9.protocol.replies import success
 def handle(request: Request) -> None:
     """Reply: `{error, resumed}`, once the new state is durable."""
     tasks, mailbox = request.partition.tasks, request.mailbox()
+    generation = generation_in(request)
     task = tasks.get(mailbox, task_in(request))
-    check_unchanged(task, if_generation=generation_in(request))
+    check_unchanged(task, if_generation=generation)
     with mailbox.backend.commit.atomic():
         reply = success(resumed=tasks.versions.resume(mailbox, task.id, by=actor_of(request)))
         request.record(reply)

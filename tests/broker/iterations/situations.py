@@ -526,7 +526,7 @@ def administration(scene: Scene) -> None:
 def console(scene: Scene) -> None:
     assert scene.http("/console/").status == 200
     script = {"name": next(FILES.glob("*.js")).name}
-    assert scene.http("/console/{name:[a-z]+[.][a-z]+}", match_info=script).status == 200
+    assert scene.http("/console/{name:[a-z_]+[.][a-z]+}", match_info=script).status == 200
     assert scene.http("/console/connect").status == 200
     assert b"has expired" in scene.http("/console/login", headers={"Mq9-Code": "old"}).body
     # After the login, a tenant would get the rows of /offsetz.
