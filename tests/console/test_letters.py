@@ -196,6 +196,20 @@ def test_dead_letter_links_to_its_task(
     chromium.wait_for(f"location.hash === '#/task/{BOX}/{task}' && {text_has('failed')}")
 
 
+def test_removal_asks_again_for_a_replaced_message(
+    chromium: Browser, server: ServerProcess, boss: RawClient
+) -> None:
+    checked_command(boss, f"MSG.SEND.{BOX}", b"seen")
+    log_in(chromium, server, "boss", f"mailbox/{BOX}")
+    chromium.wait_for(click("Remove the mailbox"))
+    chromium.wait_for(dialog_has("1 message"))
+    checked_command(boss, f"MSG.DELETE.{BOX}.1")
+    checked_command(boss, f"MSG.SEND.{BOX}", b"unseen")
+    confirm_with_keys(chromium)
+    chromium.wait_for(dialog_has("Nothing was removed"))
+    assert ids_in(boss, BOX) == [2]
+
+
 def test_removal_counts_and_asks_again_for_more(
     chromium: Browser, server: ServerProcess, boss: RawClient
 ) -> None:

@@ -1,4 +1,4 @@
-// Explains why an action on a task has had no effect: who has changed the task first, and how.
+// Explains why an action has had no effect, and for a task, who has changed it first, and how.
 import { client, unless } from "./session.js";
 import { ENDED } from "./states.js";
 import { clockText } from "./time.js";

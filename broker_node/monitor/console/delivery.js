@@ -1,4 +1,5 @@
 // What decides when a mailbox delivers work: its limits, fair keys, schedules and webhook.
+import { noEffect } from "./conflicts.js";
 import { askButton, notify } from "./dialog.js";
 import { client, collect, findMailboxes, unless } from "./session.js";
 import { timeText } from "./time.js";
@@ -7,6 +8,7 @@ import { ago, badge, count, elapsed, facts, h, keyed, link, plural, section, tab
 const SCHEDULES_MAX = 250;
 const TASKS_MAX = 1000; // whose keys are counted
 const KEYS_MAX = 20;
+const SETTINGS = ["cron", "every", "at", "timezone"]; // of a schedule, as far as its row shows them
 const runsByLogin = new WeakMap(); // see `ownRuns`
 const seconds = (value) => elapsed(1000 * value);
 // The options of a mailbox: the label, and the text for a value.
@@ -133,9 +135,32 @@ function nextRunView({ paused, next_ms: nextMs }) {
   return nextMs ? timeText(nextMs) : "–";
 }
 
+/** The present state of a schedule; undefined if it is gone. */
+async function findSchedule({ mail_address: address, name }) {
+  let page, found;
+  do {
+    const request = { after: page?.next, limit: SCHEDULES_MAX };
+    page = await client.request(`SCHEDULE.LIST.${address}`, request);
+    found = page.schedules.find((each) => each.name === name);
+  } while (!found && page.next);
+  return found;
+}
+
+/** Throws unless a schedule is still as its row has shown it. */
+async function checkSchedule(shown) {
+  const found = await findSchedule(shown);
+  const name = `“${shown.name}”`;
+  if (!found) throw noEffect(`Somebody removed ${name} first.`);
+  if (SETTINGS.some((each) => found[each] !== shown[each]))
+    throw noEffect(`Somebody changed ${name} first.`);
+  if (found.paused !== shown.paused)
+    throw noEffect(`Somebody ${found.paused ? "paused" : "resumed"} ${name} first.`);
+}
+
 function runButton(schedule, refresh) {
   const { mail_address: address, name } = schedule;
   const run = async () => {
+    await checkSchedule(schedule);
     const { task, quarantined } = await client.request(`SCHEDULE.RUN.${address}`, { name });
     const target = task ? ["task", address, task] : null;
     ownRuns().set(idOf(schedule), target);
@@ -149,9 +174,11 @@ function runButton(schedule, refresh) {
   return askButton("Run now", text, "Run now", run);
 }
 
-function pauseButton({ mail_address: address, name, paused }, refresh) {
+function pauseButton(schedule, refresh) {
+  const { mail_address: address, name, paused } = schedule;
   const verb = paused ? "Resume" : "Pause";
   return askButton(verb, `While paused, “${name}” sends no messages.`, verb, async () => {
+    await checkSchedule(schedule);
     await client.request(`SCHEDULE.PAUSE.${address}`, { name, paused: !paused });
     notify(`“${name}” is ${paused ? "resumed" : "paused"}.`);
     refresh();

@@ -10,6 +10,9 @@ import { stateBadge } from "./tasks.js";
 import { button, h, link, Place, plural, set } from "./ui.js";
 import { wordingView } from "./wording.js";
 
+const WHOSE =
+  "You get the questions that name you as an approver. One without approvers is here if you " +
+  "have submitted its task, or may receive from its mailbox.";
 const TASKS_MAX = 200;
 const SUBTASKS_MAX = 20; // whose closed questions the page of a question shows
 
@@ -52,7 +55,9 @@ export async function inbox({ follow }) {
     await cards.update(open.map((each) => linkedItem(...each)));
     const number = plural(open.length, "open question");
     head.update(h("p.hint", isCut && "At least ", number, " for you."));
-    foot.update(isCut && h("p.hint", "More questions follow as you answer these."));
+    const more = isCut && "More questions follow as you answer these.";
+    const hint = open.length ? more : WHOSE;
+    foot.update(hint && h("p.hint", hint));
     hide.hidden &&= !cards.hasClosed; // once it is there, it may have the focus
   };
   await update().catch(askForLogin);

@@ -1,4 +1,5 @@
 // Pauses and resumes the delivery of a mailbox, and says why an agent gets no work.
+import { noEffect } from "./conflicts.js";
 import { askButton, notify } from "./dialog.js";
 import { client } from "./session.js";
 import { timeText, ZONE } from "./time.js";
@@ -31,11 +32,21 @@ export const successorLine = ({ successor }) =>
     ". Tasks for this name do not go there.",
   );
 
+/** Throws unless the mailbox still has the pause that was shown, or none if `shown` is undefined. */
+async function checkPause(address, shown) {
+  const { delivery_pause: pause } = await client.request(`MAILBOX.INFO.${address}`);
+  if (JSON.stringify(pause) === JSON.stringify(shown)) return;
+  if (!pause) throw noEffect("Somebody resumed the delivery first, or the pause has ended.");
+  const reason = pause.reason && `: ${pause.reason}`;
+  throw noEffect(`Meanwhile, somebody paused the delivery until ${endOf(pause)}${reason}.`);
+}
+
 /** `box`: the reply of MAILBOX.INFO. */
 export function pauseButton(address, box, refresh) {
   if (box.delivery_pause || box.isPartial) return null;
   const pause = async ({ reason, until }) => {
     const end = until ? { until: Date.parse(until) / 1000 } : {};
+    await checkPause(address, undefined);
     await client.request(`MAILBOX.PAUSE.${address}`, { reason, ...end });
     notify("Delivery paused.");
     refresh();
@@ -47,6 +58,7 @@ export function pauseButton(address, box, refresh) {
 export function pauseNotice(address, { delivery_pause: pause }, refresh) {
   if (!pause) return null;
   const resume = async () => {
+    await checkPause(address, pause);
     await client.request(`MAILBOX.RESUME.${address}`);
     notify("Delivery resumed.");
     refresh();

@@ -24,7 +24,7 @@ async function countSchedules(address) {
   return number;
 }
 
-/** How many things of each kind end with the mailbox, by the name of the kind. */
+/** What ends with the mailbox: `counts` by the name of each kind, and the id of its newest message. */
 async function lossesOf(address) {
   const [box, tasks, schedules, hook, letters] = await Promise.all([
     client.request(`MAILBOX.INFO.${address}`),
@@ -36,7 +36,7 @@ async function lossesOf(address) {
       .catch(unless("MAILBOX_NOT_FOUND", "FORBIDDEN", "INVALID_ADDRESS")),
   ]);
   const counted = (reply, number) => (reply === FORBIDDEN ? FORBIDDEN : number);
-  return {
+  const counts = {
     "open task": counted(tasks, tasks.open),
     schedule: schedules,
     message: box.messages,
@@ -46,29 +46,31 @@ async function lossesOf(address) {
     "consumer group": box.groups.filter((each) => each.name !== REDRIVE_GROUP).length,
     webhook: counted(hook, hook ? 1 : 0),
   };
+  return { counts, lastId: box.last_msg_id };
 }
 
-function lossesView(losses) {
+function lossesView({ counts }) {
   const item = ([kind, number]) =>
     h("li", number === FORBIDDEN ? `its ${kind}s, which you may not count` : plural(number, kind));
-  const items = Object.entries(losses).filter(([, number]) => number);
+  const items = Object.entries(counts).filter(([, number]) => number);
   if (!items.length) return [h("p", "The mailbox is empty.")];
   return [h("p", "This is removed with it, and cannot be recovered:"), h("ul", items.map(item))];
 }
 
-function hasGrown(shown, losses) {
+function hasGrown({ counts: shown, lastId: shownId }, { counts, lastId }) {
+  if (lastId > shownId) return true; // also if as many older messages have gone
   // A task that has finished since is no further loss.
   const tasks = (each) => (each["open task"] ?? 0) + (each["finished task"] ?? 0);
-  return Object.entries(losses).some(([kind, number]) => {
+  return Object.entries(counts).some(([kind, number]) => {
     if (number === FORBIDDEN || shown[kind] === FORBIDDEN) return number !== shown[kind];
-    return kind === "finished task" ? tasks(losses) > tasks(shown) : number > (shown[kind] ?? 0);
+    return kind === "finished task" ? tasks(counts) > tasks(shown) : number > (shown[kind] ?? 0);
   });
 }
 
 /** Ask whether to remove a mailbox. If more is lost by then, the dialog shows that, and asks again. */
 export function askToRemove(address) {
   const view = h("div", h("p", "Counting…"));
-  let shown = {};
+  let shown = { counts: {} };
   const show = (losses) => view.replaceChildren(...lossesView((shown = losses)));
   const counting = lossesOf(address).then(show, (failure) =>
     view.replaceChildren(h("p.problem", failure.message)),
@@ -79,7 +81,7 @@ export function askToRemove(address) {
     const losses = await lossesOf(address);
     if (hasGrown(confirmed, losses)) {
       show(losses);
-      throw new Error("Nothing was removed, because the mailbox contains more. Confirm again.");
+      throw new Error("Nothing was removed, because the mailbox has new contents. Confirm again.");
     }
     await client.request(`MAILBOX.REMOVE.${address}`);
     location.hash = "#/mailboxes";
