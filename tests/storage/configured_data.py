@@ -240,7 +240,7 @@ async def _check_dead_letters(owner: mq9.Client) -> None:
     await until("a dead letter", partial(_has_messages, owner, "jobs.dead", 2), TIMEOUT_S)
     old, new = await owner.query("jobs.dead")
     assert (old.text, new.text) == ("dead", "failed once")
-    assert old.headers.keys() == new.headers.keys()
+    assert old.headers.keys() == new.headers.keys() - {"mq9-dead-letter-group"}
 
 
 async def _check_schedules(owner: mq9.Client) -> None:
