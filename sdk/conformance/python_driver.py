@@ -35,6 +35,7 @@ OMITTED_IF_EMPTY = (
     "result_object",
     "warnings",
     "answers",
+    "compensation",
     "answered",
     "approvers",
     "refusal",
