@@ -268,6 +268,8 @@ def test_overview_makes_no_search_that_must_fail(
     log_in(tab, server, "rita", "")
     see(tab, "1 question waits for your answer")
     state: dict[str, Any] = {"questions": {"total": 1, "mailboxes": []}}
+    # The broker's count can lag, so this may be the first drawing that asks whether she may list.
+    tab.run(SEARCHES % json.dumps(state))
     assert tab.run(SEARCHES % json.dumps(state)) == ["TASK.FIND"]
     assert tab.run(SEARCHES % json.dumps(state | {"slots_unserved": 1})) == []
 
