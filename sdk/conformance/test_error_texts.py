@@ -44,7 +44,7 @@ async def whole_reason(task: Any) -> str:
     return str((await task.status()).reason)
 
 
-async def fail_step(run: Any, text: str, *, attempts: int | None = 1, **how: str) -> None:
+async def fail_step(run: Any, text: str, *, attempts: int | None = 1, **how: Any) -> None:
     call, attempt = await begin_step(run, "pay", **{"attempts": attempts} if attempts else {})
     await attempt.fail(text, **how)
     with pytest.raises(DriverError, match=text):
@@ -71,7 +71,8 @@ async def test_last_failure_of_a_step(
     task, worker = await client.submit(box, "go"), await client.work(box)
     run = await worker.event("run")
     text = DELIBERATE if is_deliberate else KEY
-    await fail_step(run, text, **{"state": "failed"} if is_deliberate else {})
+    how: dict[str, Any] = {"state": "failed"} if is_deliberate else {}
+    await fail_step(run, text, **how)
     if is_replayed:
         await run_step(run, "note", None)
         await run.fail("crash")

@@ -76,7 +76,9 @@ def start(directory: Path) -> Iterator[Browser]:
             (line for line in process.stderr if line.startswith("DevTools listening on ")), ""
         )
         assert listening, "the browser does not start"
-        with connect(listening.split()[-1], max_size=None, open_timeout=TIMEOUT_S) as socket:
+        url = listening.split()[-1]
+        # Between two calls, unread events fill the queue, so a pong would never be read.
+        with connect(url, max_size=None, open_timeout=TIMEOUT_S, ping_interval=None) as socket:
             yield Browser(socket)
     finally:
         process.kill()

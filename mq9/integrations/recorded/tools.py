@@ -69,7 +69,7 @@ def tool(function: Any = None, /, **options: Unpack[Options]) -> Any:
     def call_blocking(*args: Any, **keywords: Any) -> Any:
         return recorded.origin.call(partial(recorded.call_blocking, args, keywords))
 
-    wrapper = call_async if inspect.iscoroutinefunction(function) else call_blocking
+    wrapper: Any = call_async if inspect.iscoroutinefunction(function) else call_blocking
     # Some frameworks look up the names in annotations in the module of the wrapper.
     with suppress(NameError, TypeError):
         hints = get_type_hints(function, include_extras=True)
