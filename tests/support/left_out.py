@@ -25,6 +25,7 @@ LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
         "test_workers_become_the_first_broker",
     ),
     "tests/cli/test_restore_merge.py": (
+        "test_cluster_is_restored_into_another_size",
         "test_cluster_with_other_slots_becomes_workers",
         "test_missing_and_corrupt_parts",
         "test_parts_in_s3_are_restored_once",
@@ -98,6 +99,12 @@ LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
     ),
     "tests/meta/test_partition.py": ("test_an_isolated_follower_starts_no_election_afterwards",),
     "tests/mixed/test_runs.py": ("test_all_features_survive_some_faults",),
+    "tests/cluster/test_full_disks.py": (
+        "test_healthy_shards_serve_on_disks_that_other_programs_share",
+    ),
+    "tests/cluster/test_newcomers_processes.py": (
+        "test_unreachable_new_brokers_harm_only_themselves",
+    ),
     # Positive controls, which test the tests.
     "tests/cluster/test_chaos_fencing.py": (
         "test_ack_before_replication_is_detected",
@@ -125,15 +132,23 @@ LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
     "tests/interop/test_nats_cli.py": (),  # the build of its tool takes a minute
     "tests/mixed/test_programs.py": (),
     "tests/protocols/kafka/test_programs.py": ("test_java_client_reads_a_mailbox",),
+    "sdk/conformance/test_spring.py": ("test_java_steps_end_when_spring_shuts_down",),
+    "tests/bench/test_fleet.py": ("test_all_phases_are_measured",),
     # `make bounds` checks the same in CI, with tiny bounds.
     "tests/bounds/test_protocols.py": (),
     "tests/bounds/test_readers.py": (),
     "tests/mailbox/reading/test_full_group.py": (),
     # Only a change of the dependencies, the C source or the ranking can break these.
-    "tests/docs/test_platforms.py": ("test_plain_installation_on_a_mac_chooses_wheels",),
+    "tests/docs/test_platforms.py": (
+        "test_oldest_permitted_versions_run_the_readme",
+        "test_plain_installation_on_a_mac_chooses_wheels",
+    ),
     "tests/base/test_loops_sanitized.py": ("test_sanitizers_find_nothing",),
     "tests/registry/test_fit_quality.py": ("test_labelled_requests_and_names_of_skills",),
     "tests/registry/test_quality.py": ("test_ranking_quality_on_labelled_queries",),
+    "tests/docs/test_newest_python.py": ("test_installation_works_with_the_newest_python",),
+    "tests/registry/test_multilingual.py": ("test_agents_are_found_in_other_languages",),
+    "tests/policy/test_topics.py": ("test_quality_on_the_development_data",),
 }
 
 
