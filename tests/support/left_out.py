@@ -25,7 +25,6 @@ LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
         "test_workers_become_the_first_broker",
     ),
     "tests/cli/test_restore_merge.py": (
-        "test_cluster_is_restored_into_another_size",
         "test_cluster_with_other_slots_becomes_workers",
         "test_missing_and_corrupt_parts",
         "test_parts_in_s3_are_restored_once",

@@ -74,6 +74,7 @@ CASES_MAX: Final = {
     "tests/chaos/test_power_cut.py": 1,
     "tests/cli/test_backup.py::test_backup_in_a_store_that_saves_what_it_receives": 1,
     "tests/cli/test_nats_credentials.py": 2,
+    "tests/cli/test_restore_merge.py::test_cluster_is_restored_into_another_size": 1,
     "tests/client/test_programs.py": 4,
     "tests/cluster/test_reshaping.py::test_crash_at_each_step_loses_nothing": 3,
     "tests/deploy/test_api_server.py": 1,

@@ -58,7 +58,8 @@ function lossesView({ counts }) {
 }
 
 function hasGrown({ counts: shown, lastId: shownId }, { counts, lastId }) {
-  if (lastId > shownId) return true; // also if as many older messages have gone
+  const hasNewerMessage = lastId > shownId && counts.message > 0;
+  if (hasNewerMessage) return true; // also if as many older ones have gone
   // A task that has finished since is no further loss.
   const tasks = (each) => (each["open task"] ?? 0) + (each["finished task"] ?? 0);
   return Object.entries(counts).some(([kind, number]) => {
