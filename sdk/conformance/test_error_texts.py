@@ -101,6 +101,7 @@ async def test_error_after_a_reaction(client: Any, outsider: Outsider) -> None:
 async def test_deferral_that_names_a_step(client: Any, sdk: Driver, outsider: Outsider) -> None:
     """W5: Go and Rust name the step that must run again by the text of its error."""
     if sdk.language not in ("go", "rust"):
+        # Their exceptions have causes, so no text of a failed step needs to be in the reason.
         pytest.skip("the client names a step by the cause of the deferral")
     box = await new_box(client)
     task, worker = await client.submit(box, "go"), await client.work(box)

@@ -23,6 +23,7 @@ ALLOWED: Final = (
     ("tests/registry/test_embedding.py", "could not import 'wordllama'|wordllama is installed"),
     # The case does not apply to this client or framework.
     ("sdk/conformance/", r"\[NOTRUN\] [A-Z]\d+: "),  # EXCEPTIONS in sdk/conformance/sdks.py
+    ("sdk/conformance/test_error_texts.py", "the client names a step by the cause"),
     ("sdk/conformance/test_protocol.py", "this client requests JSON replies"),
     ("sdk/conformance/test_replay.py", "a step of this client takes the record at its position"),
     ("sdk/conformance/test_scripted_questions.py", "its driver writes no log"),

@@ -256,6 +256,7 @@ def _purge(request: Request, mailbox: Mailbox, kind: _Kind, start: bytes, user: 
             yield missing
             continue
         if not start:
+            # For a sweep, 0 means all letters. For a purge, it means no message.
             if kind.table is Table.MESSAGE and kind.until_id != 0:
                 _drop_letters(request.partition.mailboxes, mailbox, kind.until_id or 0)
             break
@@ -310,9 +311,9 @@ def _first_keys(mailbox: Mailbox, kind: _Kind, start: bytes) -> Iterator[bytes]:
         prefix = pack_u64(mailbox.id)
         yield from mailbox.backend.store.keys(kind.table, prefix + start, prefix + kind.stop, 1)
         return
-    last_id = (
-        mailbox.visible_id if kind.until_id is None else min(kind.until_id, mailbox.visible_id)
-    )
+    last_id = mailbox.visible_id
+    if kind.until_id is not None:
+        last_id = min(last_id, kind.until_id)
     for tier in range(start[0], TIERS):
         after_id = int.from_bytes(start[1:9]) if tier == start[0] else 0
         if after_id < last_id:

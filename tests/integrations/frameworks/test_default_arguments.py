@@ -128,6 +128,7 @@ async def test_approval_names_defaults_that_it_cannot_show(way: str) -> None:
         order: int,
         to: str = pydantic.Field(default_factory=lambda: "Rome"),
         limit: float = math.inf,
+        # A plain text, which pydantic accepts as a default: only the annotation calls it a secret.
         pin: pydantic.SecretStr = "hunter2",  # type: ignore[assignment]
     ) -> str:
         """Refunds."""
