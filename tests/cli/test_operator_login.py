@@ -265,7 +265,7 @@ def test_link_logs_in_once(chromium: Browser, tmp_path: Path) -> None:
             (link, "document.querySelector('#notice').textContent.includes('used already')"),
             (f"{server.monitor_url}/console/#key={key}", is_operator),
         ):
-            chromium.open(url)
-            chromium.wait_for(expected)
-            chromium.run("sessionStorage.clear()")
-            chromium.open("about:blank")
+            # Clearing the storage instead would make the open page reload at some later moment.
+            with chromium.new_profile() as tab:
+                tab.open(url)
+                tab.wait_for(expected)

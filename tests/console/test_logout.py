@@ -156,13 +156,18 @@ def test_back_shows_the_present_login_of_the_tab(
     chromium.wait_for("!location.search && user.innerText === 'Log out rita'")
 
 
-def test_logout_overtakes_a_login_on_its_way(chromium: Browser, server: ServerProcess) -> None:
+@pytest.mark.parametrize("is_noticed_first", [False, True])
+def test_logout_overtakes_a_login_on_its_way(
+    chromium: Browser, server: ServerProcess, is_noticed_first: bool
+) -> None:
     log_in(chromium, server, "boss", "inbox")
+    # Any request of the page notices the logout, and closes the connection of the login.
+    notice = "client.followBrowser();" if is_noticed_first else ""
     begin = (
         "import('./stored.js').then(({ currentVisit, endVisit }) => {"
         " const credentials = { user: 'rita', pass: 'r secret' };"
         " const login = client.login({ credentials, visit: currentVisit() });"
-        " endVisit(); return login.then(() => 'ok', (error) => error.message) })"
+        f" endVisit(); {notice} return login.then(() => 'ok', (error) => error.message) }})"
     )
     assert chromium.run(with_client(begin)) == "you have logged out since it began"
     chromium.wait_for(IS_LOGGED_OUT)

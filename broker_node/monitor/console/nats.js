@@ -15,6 +15,10 @@ function checked(reply) {
   throw new BrokerError(withLocalTimes(reply.error.description ?? reply.error), reply.code);
 }
 
+function refuseAfterLogout(visit) {
+  if (visit !== currentVisit()) throw new Error("you have logged out since it began");
+}
+
 export class Client {
   credentials = storedLogin().credentials; // each login and logout makes a new object
   session = storedLogin().session; // of single sign-on, or null
@@ -44,9 +48,10 @@ export class Client {
     try {
       identity = checked(await connection.request("$mq9.AI.ACCESS.CHECK", encoder.encode("{}")));
       this.followBrowser();
-      if (visit !== currentVisit()) throw new Error("you have logged out since it began");
+      refuseAfterLogout(visit);
     } catch (failure) {
       connection.close();
+      refuseAfterLogout(visit); // the logout is the cause if it has closed the connection
       throw failure;
     }
     for (const each of this.#connections) if (each !== connection) each.close();
