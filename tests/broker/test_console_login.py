@@ -216,10 +216,14 @@ async def test_outage_of_the_provider_does_not_end_a_session(endpoints: Endpoint
 
 def _reload_with(tab: Browser, **changes: Any) -> None:
     """Load the page again, with a session whose renewal is due."""
+    url = tab.run("location.href")
+    # A running console reloads itself when its storage changes, so leave it first.
+    tab.open(url.partition("#")[0] + "icon.svg")
+    tab.wait_for("location.pathname.endsWith('.svg')")
     session = json.dumps(tab.run(SESSION) | {"renewalMs": 0} | changes)
-    tab.run(f"sessionStorage['mq9.session'] = {json.dumps(session)}; window.isOld = true")
-    tab.call("Page.reload")
-    tab.wait_for("!window.isOld && document.querySelector('main h1')")
+    tab.run(f"sessionStorage['mq9.session'] = {json.dumps(session)}")
+    tab.open(url)
+    tab.wait_for("document.querySelector('main h1')")
 
 
 @pytest.mark.slow

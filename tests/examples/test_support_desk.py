@@ -112,8 +112,14 @@ class SupportDeskExample:
         """Open a page of the console, and load it again until the condition is true."""
         self.tab.open("about:blank")
         self.tab.open(f"{self.server.monitor_url}/console/#/{page}")
-        again = "document.querySelector('main h1') && (window.again ??= setTimeout(() => location.reload(), 1000))"
-        self.tab.wait_for(f"({condition}) ? !clearTimeout(window.again) : ({again}, false)")
+        # The old page runs on until the new one arrives, and a click on it would be lost.
+        reload = "() => { window.isOld = true; location.reload() }"
+        again = (
+            f"document.querySelector('main h1') && (window.again ??= setTimeout({reload}, 1000))"
+        )
+        self.tab.wait_for(
+            f"!window.isOld && (({condition}) ? !clearTimeout(window.again) : ({again}, false))"
+        )
 
     def run_schedule(self) -> None:
         self.wait_on("schedules", click("Run now"))

@@ -51,7 +51,7 @@ export class Client {
       refuseAfterLogout(visit);
     } catch (failure) {
       connection.close();
-      refuseAfterLogout(visit); // the logout is the cause if it has closed the connection
+      refuseAfterLogout(visit); // a logout outranks any failure: it may have closed the connection
       throw failure;
     }
     for (const each of this.#connections) if (each !== connection) each.close();
