@@ -23,7 +23,7 @@ from mq9.testing.clock import ManualClock
 from tests.conftest import MakeServer
 from tests.support import providers
 from tests.support.browser import Browser
-from tests.support.console import checked_command, chromium, click, text_has
+from tests.support.console import checked_command, chromium, click, leave_console, text_has
 from tests.support.http_service import serving
 from tests.support.providers import sign_in
 
@@ -216,10 +216,7 @@ async def test_outage_of_the_provider_does_not_end_a_session(endpoints: Endpoint
 
 def _reload_with(tab: Browser, **changes: Any) -> None:
     """Load the page again, with a session whose renewal is due."""
-    url = tab.run("location.href")
-    # A running console reloads itself when its storage changes, so leave it first.
-    tab.open(url.partition("#")[0] + "icon.svg")
-    tab.wait_for("location.pathname.endsWith('.svg')")
+    url = leave_console(tab)
     session = json.dumps(tab.run(SESSION) | {"renewalMs": 0} | changes)
     tab.run(f"sessionStorage['mq9.session'] = {json.dumps(session)}")
     tab.open(url)

@@ -14,7 +14,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from tests.support.browser import Browser
-from tests.support.console import text_has
+from tests.support.console import leave_console, text_has
 from tests.support.server import ServerProcess
 
 CLIENT: Final = "(await import('./session.js')).client"
@@ -118,9 +118,8 @@ def frozen(tab: Browser) -> Iterator[None]:
 @contextmanager
 def restored(tab: Browser) -> Iterator[None]:
     """The tab gets back its earlier storage, like one that was closed or duplicated."""
-    url, stored = tab.run("[location.href, JSON.stringify({ ...sessionStorage })]")
-    tab.open(url.partition("#")[0] + "icon.svg")
-    tab.wait_for("location.pathname.endsWith('.svg')")
+    stored = tab.run("JSON.stringify({ ...sessionStorage })")
+    url = leave_console(tab)
     tab.run("sessionStorage.clear()")
     yield
     tab.to_front()

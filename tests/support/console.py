@@ -55,6 +55,17 @@ def refresh(chromium: Browser) -> None:
     chromium.run("import('./refresh.js').then((module) => module.refreshNow())")
 
 
+def leave_console(tab: Browser) -> str:
+    """Open a page with the console's storage but without its scripts. Returns the URL to go back to.
+
+    A running console reloads itself at some moment after a test has changed its storage.
+    """
+    url = str(tab.run("location.href"))
+    tab.open(url.partition("#")[0] + "icon.svg")
+    tab.wait_for("location.pathname.endsWith('.svg')")
+    return url
+
+
 def text_has(text: str) -> str:
     """A script that is true once the page shows this text."""
     return f"document.querySelector('main').innerText.includes({json.dumps(text)})"
