@@ -210,7 +210,13 @@ class KafkaPythonReader:
         # If kafka-python 3.0 gets its topics only after it has joined, and `poll` ends while it joins again, it never continues.
         consumer.beginning_offsets([kafka.TopicPartition(topic, 0) for topic in topics])
         while not is_done.is_set():
-            for messages in consumer.poll(timeout_ms=100).values():
+            try:
+                polled = consumer.poll(timeout_ms=100)
+            except kafka.errors.KafkaConnectionError:
+                # kafka-python 3.0 raises this if it asks a dead broker for metadata while it
+                # looks for its coordinator. The next poll asks another broker.
+                continue
+            for messages in polled.values():
                 for message in messages:
                     on_message(message.value)
         consumer.close()
