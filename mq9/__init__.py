@@ -15,8 +15,6 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
-from mq9.common.base.module_aliases import install_aliases
-
 if TYPE_CHECKING:
     from mq9.client.agents.agent import Agent
     from mq9.client.agents.functions import current_task
@@ -171,7 +169,6 @@ _MODULES: Final = (
     "mq9.client.requests.webhooks",
     "mq9.client.compat",
 )
-_older_module: Final = install_aliases(__name__)
 
 
 def __getattr__(name: str) -> Any:
@@ -180,7 +177,9 @@ def __getattr__(name: str) -> Any:
             if hasattr(module, name):
                 globals()[name] = getattr(module, name)
                 return globals()[name]
-    return _older_module(name)
+    if name == "tracing":  # It needs OpenTelemetry, which is optional.
+        return import_module("mq9.tracing")
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:

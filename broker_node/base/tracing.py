@@ -75,7 +75,7 @@ class RequestSpan:
 
     def on_reply(self, header: bytes, payload: bytes) -> bool:
         """Record a reply, and end the span if it is the last one. Returns whether more follow."""
-        from mq9.common.process import tracing  # noqa: PLC0415  # needs OpenTelemetry
+        from mq9 import tracing  # noqa: PLC0415  # needs OpenTelemetry
 
         headers = header_dict(header) if header else {}
         if "mq9-msg-id" in headers:  # a message of a stream reply
@@ -109,7 +109,7 @@ class Tracing:
             return self._begin_subtask(request.payload)
         if not _SAMPLED.search(request.header):
             return None
-        from mq9.common.process import tracing  # noqa: PLC0415  # needs OpenTelemetry
+        from mq9 import tracing  # noqa: PLC0415  # needs OpenTelemetry
 
         target = tracing.parse_subject(request.subject.decode("utf-8", "replace"))
         if target is None:
@@ -122,7 +122,7 @@ class Tracing:
         """Start a SEND span for a subtask, whose address and trace context are in the body."""
         from opentelemetry.trace import get_current_span  # noqa: PLC0415  # an optional package
 
-        from mq9.common.process import tracing  # noqa: PLC0415  # needs OpenTelemetry
+        from mq9 import tracing  # noqa: PLC0415  # needs OpenTelemetry
 
         try:
             body = msgspec.json.decode(shallow(payload), type=_Subtask)
@@ -138,7 +138,7 @@ class Tracing:
     def _start(self, command: str, address: str, payload: bytes, parent: Context) -> Span:
         from opentelemetry.trace import SpanKind  # noqa: PLC0415  # an optional package
 
-        from mq9.common.process import tracing  # noqa: PLC0415  # needs OpenTelemetry
+        from mq9 import tracing  # noqa: PLC0415  # needs OpenTelemetry
 
         span = tracing.start_span(command, address, payload, SpanKind.SERVER, parent)
         span.set_attribute("mq9.node.id", self._node)

@@ -7,7 +7,3 @@ The module of a noun is imported when the noun is used. `mq9 --help` imports all
 import slow modules, such as the client and asyncio, inside their functions. The docstring of a
 command is the text of its `--help`.
 """
-
-from mq9.common.base.module_aliases import install_aliases
-
-__getattr__ = install_aliases(__name__)

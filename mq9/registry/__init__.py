@@ -1,1 +1,1 @@
-"""Other names of two modules that programs use. The registry itself is in broker_node/registry."""
+"""`python -m mq9.registry.hub`. The registry itself is in broker_node/registry."""

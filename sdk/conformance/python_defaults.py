@@ -12,9 +12,7 @@ from mq9.client.durable import steps
 from mq9.client.requests import commands, heartbeats, objects
 from mq9.client.runs import step_store
 from mq9.client.transport import connection, dialer, retry
-
-# The driver also runs with the packages of release 0.9, which have only this path.
-from mq9.limits import ACK_WAIT_MS_DEFAULT  # type: ignore[import-not-found]
+from mq9.common.config.limits import ACK_WAIT_MS_DEFAULT
 
 DEFAULTS: Final[dict[str, Any]] = {
     "url": connection.DEFAULT_URL,

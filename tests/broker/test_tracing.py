@@ -197,7 +197,6 @@ async def main():
                 raise KeyError("x")
         except KeyError:
             pass
-import mq9.common.process.tracing
 asyncio.run(main())
 """
 

@@ -125,7 +125,6 @@ HEAVY = {
     "numpy",
     "broker_node",
     "mq9.client.client",
-    "mq9.storage",
     "mq9.access",
 }
 

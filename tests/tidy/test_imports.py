@@ -58,7 +58,7 @@ LAYERS: Final = {
     "broker_node.installed broker_node.restoration": "lmdb",
     "broker_node.process broker_node.__main__": "anyio",
     "broker_node.maintenance": "",
-    "mq9.testing mq9.storage mq9.registry": "pytest",
+    "mq9.testing mq9.registry": "pytest",
     "mq9.cli": "anyio click cryptography jwt",
 }
 RANKS: Final = {name: rank for rank, layer in enumerate(LAYERS) for name in layer.split()}

@@ -26,7 +26,7 @@ from websockets.exceptions import InvalidStatus, WebSocketException
 from websockets.sync.client import ClientConnection, connect
 
 # This is the path of release 0.9, so that the program also runs in its image.
-from mq9.cli.backup_moment import Part, back_up_parts, finish_parts, remote_part
+from broker_node.maintenance.backup_moment import Part, back_up_parts, finish_parts, remote_part
 from mq9.errors import Mq9Error, error
 
 PROTOCOL: Final = "v4.channel.k8s.io"  # the first byte of each message is the number of its channel
@@ -44,18 +44,13 @@ shift 3
 rm -rf "$TMPDIR"/mq9-backup-*
 exec mq9-entrypoint backup "$data" "$target" ${directory:+"--stage-dir=$directory"} "$@"
 """
-# This runs in a broker's pod, which can have release 0.9: during an upgrade, or by `image.tag`.
+# This runs in a broker's pod, which can have the previous release during an upgrade.
 FINISH: Final = """
 import sys
-from mq9 import s3
+from mq9.common.net import s3, s3_client
 bucket, key = s3.split(sys.argv[1])
 request = {"Bucket": bucket, "Key": key, "Body": sys.argv[2].encode()}
-try:
-    from mq9 import s3_client
-except ImportError:
-    s3.create_client().put_object(**request)
-else:
-    s3_client.S3Client().call("put_object", **request)
+s3_client.S3Client().call("put_object", **request)
 """
 
 

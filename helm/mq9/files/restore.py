@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 # This is the path of release 0.9, so that the program also runs in its image.
-from mq9.cli.restore_merge import has_data
+from broker_node.maintenance.restore_merge import has_data
 
 MQ9: Final = [sys.executable, "-m", "mq9.cli"]
 RETRY_S: Final = 2

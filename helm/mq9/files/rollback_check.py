@@ -15,7 +15,7 @@ from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException
 from typing import Any, Final
 
-from mq9.features import FEATURE_LEVEL
+from mq9.common.config.features import FEATURE_LEVEL
 
 TIMEOUT_S: Final = 5
 RESTORE: Final = "restore a backup into a new release"

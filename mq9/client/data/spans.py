@@ -36,7 +36,7 @@ def trace_request(
 
     Adds the context to `headers`. Yields the function that gets the reply.
     """
-    from mq9.common.process import tracing  # noqa: PLC0415  # needs OpenTelemetry
+    from mq9 import tracing  # noqa: PLC0415  # needs OpenTelemetry
 
     target = tracing.parse_subject(subject)
     if target is None:
@@ -83,7 +83,7 @@ def add_context(headers: dict[str, str]) -> None:
     """Add the current context to a message that has no span, unless the program has given one."""
     inherit_context(headers)
     if is_tracing() and "traceparent" not in _trace_headers(headers):
-        from mq9.common.process.tracing import inject_context  # noqa: PLC0415  # needs OpenTelemetry
+        from mq9.tracing import inject_context  # noqa: PLC0415  # needs OpenTelemetry
 
         inject_context(headers)
 
@@ -104,7 +104,7 @@ def trace_processing(
     _inherited.set(context if is_valid else None)
     if not is_tracing():
         return _NO_SPAN
-    from mq9.common.process.tracing import process_span  # noqa: PLC0415  # needs OpenTelemetry
+    from mq9.tracing import process_span  # noqa: PLC0415  # needs OpenTelemetry
 
     return process_span(mail_address, message, group_name, waits=waits, agent=agent)
 
@@ -115,7 +115,7 @@ def trace_step(
     """Return the span of one try of a step. `task` is the message that the run processes."""
     if not is_tracing():
         return _NO_SPAN
-    from mq9.common.process.tracing import step_span  # noqa: PLC0415  # needs OpenTelemetry
+    from mq9.tracing import step_span  # noqa: PLC0415  # needs OpenTelemetry
 
     return step_span(task, name, number, waits)
 
@@ -129,7 +129,7 @@ def trace_subtask(
         add_context(headers)
         yield lambda _: None
         return
-    from mq9.common.process import tracing  # noqa: PLC0415  # needs OpenTelemetry
+    from mq9 import tracing  # noqa: PLC0415  # needs OpenTelemetry
 
     inherit_context(headers)
     with tracing.request_span("SEND", address, b"", headers) as span:

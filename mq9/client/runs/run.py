@@ -863,7 +863,7 @@ class OpenCall:
         """Record the span of a wait. Only the first run that has its outcome calls this."""
         run = self._run
         if is_tracing() and not run.is_collecting:
-            from mq9.common.process.tracing import record_wait  # noqa: PLC0415  # needs OpenTelemetry
+            from mq9.tracing import record_wait  # noqa: PLC0415  # needs OpenTelemetry
 
             stored_ms = run.call_times_ms.get(record_of(self.call).began.id)
             record_wait(run.link.current, kind, name, stored_ms or round(self._began_s * 1000))

@@ -26,7 +26,7 @@ def gen_ai_span(
         return
     from opentelemetry import trace  # noqa: PLC0415  # see above
 
-    from mq9.common.process.tracing import named_errors  # noqa: PLC0415  # needs OpenTelemetry
+    from mq9.tracing import named_errors  # noqa: PLC0415  # needs OpenTelemetry
 
     started = trace.get_tracer("mq9").start_as_current_span(
         f"{operation} {target}".strip(),

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 import pytest
 
 import mq9
-from mq9.client.consumer import GROUP_DEFAULT
+from mq9.client.consumers.consumer import GROUP_DEFAULT
 from tests.cli.conftest import Cli
 from tests.storage.stored_directories import needs_this_machine
 from tests.storage.suspended.programs import HOUR_S, Shop

@@ -1,1 +1,0 @@
-"""Other names of the stores in broker_node/storage, which programs pass to `mq9.testing`."""
