@@ -80,7 +80,7 @@ $(VENV)/.installed-site: pyproject.toml $(CONSTRAINTS) scripts/venv $(UNUSABLE)
 	@touch $@
 
 run: $(VENV)/.installed ## install and start the broker; its data is in ./mq9-data
-	@$(BIN)/python -m mq9.cli.servers.fetch_model $(ARGS)
+	@$(BIN)/python -m broker_node.cli.servers.fetch_model $(ARGS)
 	@exec $(BIN)/mq9 server $(ARGS)
 
 hnsw: $(VENV)/.installed ## install hnswlib, for searches among more than 50,000 vectors; needs a C++ compiler and minutes

@@ -22,11 +22,11 @@ from bench.fleet.catalog import Catalog
 from bench.hardware import print_hardware
 from bench.local_registry import LocalRegistry
 from broker_node.access.control import ClientAccess
+from broker_node.access.rules.policy import Policy
+from broker_node.access.rules.principal import Identity, Principal
 from broker_node.commands.visibility import visibility_of
 from broker_node.registry.embedder import Embedder
 from broker_node.registry.embedding import Vectors, unit
-from mq9.access.policy import Policy
-from mq9.access.principal import Identity, Principal
 from mq9.common.base.clock import SystemClock
 from mq9.common.config.settings import Settings
 

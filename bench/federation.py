@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 import mq9
 from bench.hardware import print_hardware
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
 from tests.support.releases import running_in
 from tests.support.server import COMMAND, ServerProcess
 

@@ -25,11 +25,11 @@ from broker_node.cluster.routing.mailbox_router import MailboxRouter
 from broker_node.cluster.transport.link import BrokerLink, LinkLimits
 from broker_node.dispatch.broker import Broker
 from broker_node.installed import FullBroker
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1.peer_pb2 import PeerBatch
 from mq9.common.config.features import FEATURE_LEVEL
 from mq9.common.config.settings import Settings
 from mq9.testing.clock import ManualClock, ManualLoop
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1.peer_pb2 import PeerBatch
 
 
 class Member:

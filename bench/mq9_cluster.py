@@ -13,15 +13,15 @@ from typing import Any, Final
 
 from bench.broker import LoadFailed
 from bench.systems import PLACES, READY_S, Box, ask, attempts, create_all
+from broker_node.cli.clusters import local_cluster
 from broker_node.maintenance import cluster_files
 from broker_node.storage.layout import slot_of
-from mq9.cli.clusters import local_cluster
+from meta_service.api.client import Access, MetaClient
+from meta_service.api.placement import places_of
+from meta_service.api.shard_plan import plan_shards
+from meta_service.api.shards import shard_of
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config import settings
-from mq9.meta.client import Access, MetaClient
-from mq9.meta.placement import places_of
-from mq9.meta.shard_plan import plan_shards
-from mq9.meta.shards import shard_of
-from mq9.v1 import meta_pb2 as meta
 from tests.support.process import Process
 
 PLACED_S: Final = 300.0

@@ -27,10 +27,10 @@ from bench.data.policy import texts, values
 from bench.discovery import read
 from bench.hardware import print_hardware
 from broker_node.access.injection import THRESHOLD, InjectionModel
-from mq9.access.principal import Identity, Principal
+from broker_node.access.rules.principal import Identity, Principal
+from broker_node.policy.detectors import Detector
 from mq9.integrations.chat_guard import ChatGuard, log
 from mq9.integrations.chat_model import ChatModel
-from mq9.policy.detectors import Detector
 from mq9.protocol.guard import ALLOW, GuardedMessage
 from mq9.testing.broker import InProcessBroker
 

@@ -12,10 +12,10 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from broker_node.access.topics import THRESHOLD, Classifier
+from broker_node.policy.examples import Examples
+from broker_node.policy.sentences import sentences_of
 from broker_node.registry.embedding import Vectors
 from broker_node.registry.multilingual import LocalModel
-from mq9.policy.examples import Examples
-from mq9.policy.sentences import sentences_of
 
 DATA: Final = Path(__file__).with_name("data") / "routing"
 DRAWS: Final = 5  # random choices of the examples, if a rule has only a few

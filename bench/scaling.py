@@ -31,18 +31,18 @@ from bench.broker import cpu_s
 from bench.cluster import end
 from bench.hardware import print_hardware
 from bench.mq9_cluster import is_placed, processes_of, start_all
+from broker_node.cli.clusters import local_cluster
 from broker_node.cluster.membership.broker_session import BrokerSession
 from broker_node.cluster.membership.hand_overs import ASK_S, NEXT_S
 from broker_node.mailbox.reports.lag_reporter import LagReporter
 from broker_node.maintenance import cluster_files
 from broker_node.maintenance.cluster_files import ClusterFiles
 from broker_node.storage.memory_store import MemoryStore
-from mq9.cli.clusters import local_cluster
+from meta_service.api.shards import shards_in
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.base.clock import SystemClock
 from mq9.common.config.settings import Settings
 from mq9.errors import Mq9Error
-from mq9.meta.shards import shards_in
-from mq9.v1 import meta_pb2 as meta
 
 REPLICAS: Final = 3
 CHANGES: Final = 20

@@ -47,7 +47,7 @@ services:
     command:
       - |
         import os, pathlib, secrets
-        from mq9.access.identities import new_api_key
+        from broker_node.access.rules.identities import new_api_key
         os.umask(0o077)
         folder = pathlib.Path("/run/mq9")
         if not (folder / "eu.access").exists():

@@ -28,6 +28,11 @@ from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
+from meta_service.api.jobs import stalled_text
+from meta_service.api.shard_plan import ShardPlan, follows_plan
+from meta_service.api.shards import shard_of
+from meta_service.api.summary import balancing_transfers
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.change import View
 from meta_service.cuts import Cuts
 from meta_service.health import Health
@@ -36,11 +41,6 @@ from meta_service.replica_rebuilds import ReplicaRebuilds
 from meta_service.shapes import reshapes
 from meta_service.targets import can_take_replicas
 from mq9.common.base.backoff import pause_after
-from mq9.meta.jobs import stalled_text
-from mq9.meta.shard_plan import ShardPlan, follows_plan
-from mq9.meta.shards import shard_of
-from mq9.meta.summary import balancing_transfers
-from mq9.v1 import meta_pb2 as meta
 
 SHARDS_PER_BROKER: Final = 8  # how many shards a broker is asked to hand over at a time
 QUIET_S: Final = 10.0  # how long a broker must have been in sync before it gets slots

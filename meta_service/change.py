@@ -14,11 +14,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from meta_service.api.shards import shard_of, shards_in
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.versions import runs_of
 from mq9.common.config.features import STORED_VIEWS
 from mq9.common.config.limits import META_RUNS_MAX
-from mq9.meta.shards import shard_of, shards_in
-from mq9.meta.versions import runs_of
-from mq9.v1 import meta_pb2 as meta
 
 # A restored service does not know which epochs, versions and incarnations it has given out since
 # its backup. It skips this many, so that it uses none of them again.
@@ -44,7 +44,7 @@ class View:
         return sorted(shards_in(self.slots.values()), key=lambda slot: slot.slot)
 
     def runs(self) -> list[meta.ViewVersion]:
-        """Return the runs of changes that this view contains (mq9/meta/versions.py)."""
+        """Return the runs of changes that this view contains (meta_service/api/versions.py)."""
         return runs_of(self.config, self.brokers.values(), self.slots.values())
 
     def is_serving(self, broker: str) -> bool:

@@ -1,4 +1,4 @@
-"""Refuses the requests that a broker means for another cluster (mq9/meta/nodes.py).
+"""Refuses the requests that a broker means for another cluster (meta_service/api/nodes.py).
 
 Such a broker has dialled an address that one of its own meta nodes once had. Broker names repeat
 between clusters, so its heartbeats and registrations could otherwise pass for those of ours.
@@ -11,8 +11,8 @@ from typing import Any, Final
 
 import grpc
 
+from meta_service.api.rpc import CLUSTER_KEY, OTHER_CLUSTER
 from meta_service.watch_cache import WatchCache
-from mq9.meta.rpc import CLUSTER_KEY, OTHER_CLUSTER
 
 
 class ClusterCheck(grpc.aio.ServerInterceptor):  # type: ignore[misc]  # grpc has no types

@@ -24,8 +24,8 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.base.clock import SMALL_MS, Clock, SystemClock
-from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger(__name__)
 

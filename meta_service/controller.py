@@ -25,6 +25,10 @@ from itertools import chain, groupby, islice
 from types import MappingProxyType
 from typing import NamedTuple
 
+from meta_service.api.shard_plan import ShardPlan, Target, follows_plan
+from meta_service.api.shards import shard_of
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.change import View
 from meta_service.replacements import (
     Replacements,
@@ -33,10 +37,6 @@ from meta_service.replacements import (
     lost_brokers,
 )
 from meta_service.targets import PlanCache, can_take_replicas, move_to
-from mq9.meta.shard_plan import ShardPlan, Target, follows_plan
-from mq9.meta.shards import shard_of
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 
 # Concurrent moves to one broker, and likewise from it. Copies compete with clients for disk and
 # network.

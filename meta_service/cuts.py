@@ -11,9 +11,9 @@ from __future__ import annotations
 import math
 from typing import Final
 
+from meta_service.api.data_brokers import data_brokers
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.change import View
-from mq9.meta.data_brokers import data_brokers
-from mq9.v1 import meta_pb2 as meta
 
 # After the cuts change, a shard that its leader cannot hand over stays with it for this long.
 PATIENCE_S: Final = 3.0

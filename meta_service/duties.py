@@ -18,6 +18,9 @@ import anyio
 from anyio.abc import TaskGroup
 
 from meta_service import controller
+from meta_service.api.shard_plan import ShardPlan
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.balancer import Balancer
 from meta_service.change import View
 from meta_service.engine import Engine
@@ -30,9 +33,6 @@ from meta_service.upgrades import plan_raise
 from meta_service.watch_cache import WatchCache
 from mq9.common.base.clock import Clock
 from mq9.common.config.features import REPLICA_REBUILDS
-from mq9.meta.shard_plan import ShardPlan
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 
 log = logging.getLogger(__name__)
 

@@ -17,11 +17,11 @@ from __future__ import annotations
 
 from typing import Final
 
+from meta_service.api.shards import shard_of
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.change import Change, Refused, holders, start_epoch_by_data
 from mq9.common.config.features import VERIFIED_REPLICAS, WITHHELD_POSITIONS
-from mq9.meta.shards import shard_of
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 
 # All meta nodes must decide in the same way, so other times need a new feature level.
 # The wait for the last replicas of a shard, because brokers often start together.

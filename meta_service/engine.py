@@ -44,6 +44,8 @@ from typing import Any, Final, NamedTuple, Protocol
 import anyio
 from pysyncobj.config import FAIL_REASON
 
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.contracts import RaftBroken, Tuning
 from meta_service.disk import Disk
 from meta_service.frames import Message
@@ -68,8 +70,6 @@ from mq9.common.config.features import (
 )
 from mq9.common.net.address_book import AddressBook
 from mq9.errors import Mq9Error, error
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 
 log = logging.getLogger(__name__)
 
@@ -158,7 +158,7 @@ class Engine:
         self._events = events
         self.failure: BaseException | None = None
         self.proposals = 0  # since the start
-        self._run_id = 1 + secrets.randbits(63)  # see mq9/meta/versions.py
+        self._run_id = 1 + secrets.randbits(63)  # see meta_service/api/versions.py
         # The feature level that each peer has announced.
         self._peer_levels = dict.fromkeys(options.peers, 0)
         ballast_bytes = min(options.disk_reserve_bytes // 4, limits.BALLAST_BYTES)

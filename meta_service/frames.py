@@ -20,10 +20,10 @@ from typing import Any, Final
 import msgspec
 from google.protobuf.message import DecodeError
 
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.journal import Entry
 from meta_service.roster import Roster, decode_roster, encode_roster
 from mq9.common.config import limits
-from mq9.v1 import raft_pb2 as pb
 
 VERSION: Final = 1  # of Hello and frames; raft.proto describes how to change it
 LENGTH: Final = struct.Struct(">I")

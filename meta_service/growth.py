@@ -14,6 +14,10 @@ from typing import Final
 
 import anyio
 
+from meta_service.api.data_brokers import planned_places
+from meta_service.api.slow_brokers import lagging_replicas
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.change import View
 from meta_service.engine import Engine, NotLeader, OutcomeUnknown
 from meta_service.sessions import Sessions
@@ -21,10 +25,6 @@ from meta_service.settings import MetaSettings
 from meta_service.watch_cache import WatchCache
 from mq9.common.base.clock import Clock
 from mq9.errors import Mq9Error
-from mq9.meta.data_brokers import planned_places
-from mq9.meta.slow_brokers import lagging_replicas
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 
 log = logging.getLogger(__name__)
 

@@ -31,10 +31,10 @@ from dataclasses import dataclass
 from statistics import median_high, median_low
 from typing import Final
 
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.change import View
 from mq9.common.base.backoff import next_pause
 from mq9.common.config.limits import REPLICA_LAG_S_MAX
-from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger(__name__)
 

@@ -14,14 +14,14 @@ import math
 from collections.abc import Container, Iterator, Sequence
 from typing import Final, NamedTuple
 
+from meta_service.api.jobs import COPY, DELETION, HAND_OVER, MERGE, MOVE, SPLIT, new_job
+from meta_service.api.shard_plan import ShardPlan, follows_plan
+from meta_service.api.shards import shard_of
+from meta_service.api.slow_brokers import lagging_replicas
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.change import View
 from meta_service.replacements import Replacements, has_drained_replica
 from meta_service.targets import move_to
-from mq9.meta.jobs import COPY, DELETION, HAND_OVER, MERGE, MOVE, SPLIT, new_job
-from mq9.meta.shard_plan import ShardPlan, follows_plan
-from mq9.meta.shards import shard_of
-from mq9.meta.slow_brokers import lagging_replicas
-from mq9.v1 import meta_pb2 as meta
 
 UPDATE_S: Final = 1.0  # between two lists
 REPORT_S: Final = 5.0  # a broker reports each second; older reports say nothing about the present

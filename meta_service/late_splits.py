@@ -12,11 +12,11 @@ from collections import Counter
 from collections.abc import Collection, Container
 from typing import Final
 
+from meta_service.api.shard_plan import ShardPlan, Target, follows_plan
+from meta_service.api.shards import shard_of
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.change import View
 from meta_service.targets import can_take_replicas, move_to
-from mq9.meta.shard_plan import ShardPlan, Target, follows_plan
-from mq9.meta.shards import shard_of
-from mq9.v1 import meta_pb2 as meta
 
 SPLIT_WAIT_S: Final = 8.0  # an ordinary split needs one or two seconds
 

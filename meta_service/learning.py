@@ -23,13 +23,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import pairwise
 
+from meta_service.api.shards import describe_shard, shard_of
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
+from meta_service.api.versions import contains
 from meta_service.change import SKIPPED_NUMBERS, Change, Refused, holders, start_epoch
 from meta_service.rules import remove_holder
 from mq9.common.config.features import FEATURE_LEVEL, STORED_VIEWS
-from mq9.meta.shards import describe_shard, shard_of
-from mq9.meta.versions import contains
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 
 Runs = list[meta.ViewVersion]
 

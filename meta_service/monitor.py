@@ -15,19 +15,19 @@ from prometheus_client import CollectorRegistry, ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from meta_service.api.jobs import stalled
+from meta_service.api.missing_brokers import REBUILD_STATES
+from meta_service.api.summary import summary
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.zones import slots_needing_zones
 from meta_service.engine import Engine
 from meta_service.sessions import Sessions
 from meta_service.token_check import TokenCheck
 from meta_service.waiting import token_text
 from meta_service.watch_cache import WatchCache
 from mq9 import __version__
-from mq9.meta.jobs import stalled
-from mq9.meta.missing_brokers import REBUILD_STATES
-from mq9.meta.summary import summary
-from mq9.meta.zones import slots_needing_zones
 from mq9.monitor.http import MonitorServer, json_page, metrics_page
 from mq9.monitor.queries import IN_SYNC, is_set
-from mq9.v1 import meta_pb2 as meta
 
 ROLES: Final = ("leader", "follower", "candidate", "joining")
 _GAUGES: Final = {

@@ -13,10 +13,10 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Iterator, Mapping
 
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.disk import OFFSETS, Disk, Snapshot
 from mq9.common.config import limits
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 
 _KEY = struct.Struct(">HQIB")
 _MAILBOX = struct.Struct(">HQ")

@@ -16,8 +16,8 @@ import ipaddress
 from collections.abc import Collection
 from contextlib import suppress
 
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.change import View
-from mq9.v1 import meta_pb2 as meta
 
 
 def rivals_of(request: meta.RegisterRequest, view: View) -> list[str]:

@@ -12,12 +12,12 @@ from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from meta_service.api.placement import Place, places_of, zone_of
+from meta_service.api.shard_plan import ShardPlan
+from meta_service.api.shards import shard_of
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.change import View
 from mq9.common.config.features import HISTORY_CENSUS, REPLICA_REBUILDS
-from mq9.meta.placement import Place, places_of, zone_of
-from mq9.meta.shard_plan import ShardPlan
-from mq9.meta.shards import shard_of
-from mq9.v1 import meta_pb2 as meta
 
 # This obstacle needs no operator: the leaders count when the rebuild is near.
 UNCOUNTED: Final = "the history on the disks has not been counted yet"

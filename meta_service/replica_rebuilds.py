@@ -13,15 +13,15 @@ import math
 from collections.abc import Container
 from typing import Final
 
+from meta_service.api.data_brokers import data_brokers
+from meta_service.api.missing_brokers import BLOCKED, DONE, OFF, RUNNING, WAITING
+from meta_service.api.shard_plan import ShardPlan
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.change import View
 from meta_service.replacements import UNCOUNTED, Replacements, lost_brokers
 from mq9.common.config.features import FULL_BROKERS, HISTORY_CENSUS, REPLICA_REBUILDS
 from mq9.common.config.limits import REBUILD_MISSING_FRACTION
-from mq9.meta.data_brokers import data_brokers
-from mq9.meta.missing_brokers import BLOCKED, DONE, OFF, RUNNING, WAITING
-from mq9.meta.shard_plan import ShardPlan
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 
 log = logging.getLogger(__name__)
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import pairwise
 
+from meta_service.api.shards import origin_of, shard_of
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.change import Change, Refused
 from mq9.common.config.features import SHARDS
-from mq9.meta.shards import origin_of, shard_of
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 
 
 def is_settled(slot: meta.Slot) -> bool:

@@ -24,6 +24,9 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Container, Iterable
 
+from meta_service.api.shards import shard_of
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.change import Change, Refused, holders, start_epoch, start_epoch_by_data
 from meta_service.replacements import leaving_replicas, lost_brokers
 from mq9.common.config import limits
@@ -34,9 +37,6 @@ from mq9.common.config.features import (
     SHARDS,
     VERIFIED_REPLICAS,
 )
-from mq9.meta.shards import shard_of
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 
 WEIGHT_DEFAULT = 100
 CORRUPT_DISK = b"damaged"  # as `Slot.lost_disk`: no broker can return with it

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import anyio
 import grpc
 
-from meta_service.api import Api
+from meta_service.api.rpc import SERVER_OPTIONS
 from meta_service.cluster_check import ClusterCheck
 from meta_service.cluster_time import ClusterTime
 from meta_service.contracts import Tuning
@@ -26,6 +26,7 @@ from meta_service.members import check_members
 from meta_service.members_file import read_members_file
 from meta_service.repair import open_or_repair
 from meta_service.restored_members import adopt_restored_members
+from meta_service.service import Api
 from meta_service.sessions import Leases, Sessions
 from meta_service.settings import ENV_PREFIX, MetaSettings, alternate_secrets, parse_members
 from meta_service.state import StateUpdate
@@ -39,7 +40,6 @@ from mq9.common.net.certificates import READ_S, ClusterTls, Files, Renewed, clus
 from mq9.common.net.rotation import accepted_values
 from mq9.common.process.program import naming_port_user
 from mq9.errors import error
-from mq9.meta.rpc import SERVER_OPTIONS
 
 if TYPE_CHECKING:
     from mq9.monitor.http import MonitorServer

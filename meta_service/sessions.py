@@ -26,9 +26,9 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.balancer import Balancer
 from mq9.common.config.limits import CLOCK_RATES
-from mq9.v1 import meta_pb2 as meta
 
 # So many brokers must report a suspect. In a smaller cluster, all other brokers must.
 REPORTERS_MIN: Final = 2

@@ -9,12 +9,12 @@ from collections.abc import Container, Iterable, Iterator
 from itertools import groupby
 from typing import Final
 
+from meta_service.api.shard_plan import ShardPlan, Target
+from meta_service.api.shards import shard_of
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.change import View
 from meta_service.reshaping import is_settled
 from meta_service.targets import move_to
-from mq9.meta.shard_plan import ShardPlan, Target
-from mq9.meta.shards import shard_of
-from mq9.v1 import meta_pb2 as meta
 
 # The slots between two kept ones get a shard only if they are this fraction of the planned shard.
 FREED_PART_MIN: Final = 1 / 8

@@ -15,12 +15,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.disk import JOURNAL, NODE, STATE_TABLES, Disk, Snapshot
 from meta_service.frames import LENGTH
 from meta_service.integrity import corruption_error
 from meta_service.journal import INDEX, Entry, unpack_entry
 from mq9.common.config import limits
-from mq9.v1 import raft_pb2 as pb
 
 log = logging.getLogger(__name__)
 

@@ -17,11 +17,11 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 from typing import Final
 
+from meta_service.api.shard_plan import ShardPlan, follows_plan
+from meta_service.api.shards import shard_of
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.change import View
 from meta_service.health import Health
-from mq9.meta.shard_plan import ShardPlan, follows_plan
-from mq9.meta.shards import shard_of
-from mq9.v1 import meta_pb2 as meta
 
 HEALTHY_MIN: Final = 2  # A confirmed message must survive the loss of one broker, and of one zone.
 # A demotion deletes the memory mailboxes of a broker. So its disk gets as long as a silent process.

@@ -21,6 +21,8 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from meta_service import elections, learning, offsets, reshaping, rules
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.change import Change, Refused, View, check
 from meta_service.disk import BROKERS, CLIENTS, CONFIG, NODE, SLOTS, STATE_TABLES, Disk, Snapshot
 from meta_service.integrity import LEVEL_KEY, MARK_VERSION
@@ -29,8 +31,6 @@ from meta_service.snapshot import APPLIED_KEY, ReceivedSnapshot
 from mq9.common.config import limits
 from mq9.common.config.features import DROPPED_OFFSETS, FEATURE_LEVEL, MARKED_DATA
 from mq9.errors import error
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 
 log = logging.getLogger(__name__)
 

@@ -1,15 +1,15 @@
-"""The plan that the meta leader follows (mq9/meta/shard_plan.py), and how shards differ from it."""
+"""The plan that the meta leader follows (api/shard_plan.py), and how shards differ from it."""
 
 from __future__ import annotations
 
 from collections.abc import Container, Iterable
 
+from meta_service.api.data_brokers import planned_places
+from meta_service.api.placement import Place
+from meta_service.api.shard_plan import ShardPlan, Target, plan_shards
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.change import View
 from mq9.common.config.features import SHARDS
-from mq9.meta.data_brokers import planned_places
-from mq9.meta.placement import Place
-from mq9.meta.shard_plan import ShardPlan, Target, plan_shards
-from mq9.v1 import meta_pb2 as meta
 
 
 class PlanCache:

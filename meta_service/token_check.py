@@ -8,9 +8,9 @@ from typing import Any, Final
 
 import grpc
 
+from meta_service.api.rpc import SERVICE
 from mq9.common.base.clock import Clock
 from mq9.common.net.rotation import has_bearer_token
-from mq9.meta.rpc import SERVICE
 
 _HEARTBEAT: Final = f"/{SERVICE}/Heartbeat"
 # A running broker tries a node that has returned within this time, and then keeps trying.

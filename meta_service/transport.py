@@ -29,6 +29,7 @@ import anyio
 from anyio.abc import TaskGroup, TaskStatus
 from google.protobuf.message import DecodeError
 
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.comparison import Position, Progress
 from meta_service.frames import (
     LENGTH,
@@ -52,7 +53,6 @@ from mq9.common.config import limits
 from mq9.common.net.address_book import SAVE_S, AddressBook, Route
 from mq9.common.net.certificates import ClusterTls, Rejections, Renewed, names_host
 from mq9.common.net.dual_stack import server_address
-from mq9.v1 import raft_pb2 as pb
 
 log = logging.getLogger(__name__)
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from meta_service.api.upgrade import level_of
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.change import View
 from mq9.common.config.features import RAISED_LEVELS
-from mq9.meta.upgrade import level_of
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 
 
 def plan_raise(

@@ -11,10 +11,10 @@ import asyncio
 
 import anyio
 
+from meta_service.api.data_brokers import data_brokers
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.change import View
 from meta_service.state import StateUpdate
-from mq9.meta.data_brokers import data_brokers
-from mq9.v1 import meta_pb2 as meta
 
 
 class WatchCache:

@@ -11,8 +11,8 @@ from collections.abc import Collection
 
 import anyio
 
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.limits import META_WITNESS_WAIT_S
-from mq9.v1 import meta_pb2 as meta
 
 
 class HeartbeatWaiters:

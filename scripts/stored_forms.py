@@ -22,9 +22,9 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from meta_service.api.v1 import raft_pb2
 from mq9 import __version__
 from mq9.common.config.features import FEATURE_LEVEL
-from mq9.v1 import raft_pb2
 
 ROOT: Final = Path(__file__).parents[1]
 FILE: Final = ROOT / "tests" / "tidy" / "stored_forms.txt"

@@ -26,7 +26,7 @@ from bench.attacks.runner import COLUMNS, USERS, measure
 from bench.attacks.target import PASSWORD
 from bench.attacks.tenants import tenant_lines, tenant_of
 from bench.hardware import print_hardware
-from mq9.access.passwords import hash_password
+from broker_node.access.rules.passwords import hash_password
 from mq9.access.tenants import GROUP_PREFIX
 
 

@@ -19,8 +19,8 @@ from bench.fleet.program import TIMEOUT_S, echo, for_each, name_of
 from bench.fleet.usage import Usage
 from bench.mq9_cluster import Mq9Cluster
 from bench.systems import HOST
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.client.requests.heartbeats import HEARTBEAT_S
-from mq9.v1 import meta_pb2 as meta
 
 PER_PROCESS: Final = 20_000  # agents
 PROBES: Final = 6  # mailboxes of the other client, so that it depends on several shards

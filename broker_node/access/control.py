@@ -1,7 +1,7 @@
 """Access control: who may connect to the broker, and what each client may do.
 
 Without an access document, everybody who can connect may do everything, and the settings can demand
-one password or token. With a document (mq9/access/policy.py), its users and grants decide. A change
+one password or token. With a document (rules/policy.py), its users and grants decide. A change
 of the document applies at once. With OAuth, there always is a document, which is empty at first: a
 valid access token permits nothing without a grant.
 
@@ -29,15 +29,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from broker_node.access.guards import Guards
 from broker_node.access.latest_logins import LatestLogins
 from broker_node.access.operator_logins import OperatorLogins, has_operator_key
-from broker_node.access.searches import Searches
-from broker_node.access.trust import TrustedKeys
-from broker_node.base.loop_hooks import LoopHooks
-from mq9.access.denying_groups import denying_line
-from mq9.access.grants import Decision, Grant, ms_until_next_rate
-from mq9.access.identities import PendingLogin, UnknownKey
-from mq9.access.passwords import IsWaiting, OnVerified, PasswordVerifier
-from mq9.access.policy import ANONYMOUS, OPERATOR, Policy
-from mq9.access.principal import (
+from broker_node.access.rules.denying_groups import denying_line
+from broker_node.access.rules.grants import Decision, Grant, ms_until_next_rate
+from broker_node.access.rules.identities import PendingLogin, UnknownKey
+from broker_node.access.rules.passwords import IsWaiting, OnVerified, PasswordVerifier
+from broker_node.access.rules.policy import ANONYMOUS, OPERATOR, Policy
+from broker_node.access.rules.principal import (
     NO_ACCOUNT,
     UNKNOWN_GROUPS,
     WORD_PREFIX,
@@ -46,7 +43,11 @@ from mq9.access.principal import (
     Identity,
     Principal,
 )
-from mq9.access.quotas import NO_QUOTA, Quota, Terms
+from broker_node.access.rules.quotas import NO_QUOTA, Quota, Terms
+from broker_node.access.searches import Searches
+from broker_node.access.trust import TrustedKeys
+from broker_node.base.loop_hooks import LoopHooks
+from broker_node.policy.checks import Action, Check, Checks, Finding, violation
 from mq9.access.tenants import ACCOUNT_PREFIX, GROUP_PREFIX, NO_TENANT, Names, first_word
 from mq9.common.base.clock import Clock
 from mq9.common.config.bounds import internal_bound
@@ -55,7 +56,6 @@ from mq9.common.config.settings import Settings
 from mq9.common.files.disk import sync_file
 from mq9.common.files.text_files import decode_text, read_text
 from mq9.errors import RETRY_AFTER, Mq9Error, error
-from mq9.policy.checks import Action, Check, Checks, Finding, violation
 from mq9.policy.readers import Reader
 from mq9.protocol.priority import NAMES
 

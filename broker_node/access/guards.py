@@ -13,17 +13,17 @@ from typing import Final, NamedTuple
 
 from broker_node.access.guard_waits import GuardWait, GuardWaits
 from broker_node.access.referees import Answer, Question, Referee, RefereeLink, Role
+from broker_node.access.rules.principal import OPERATOR_NAME, Author
 from broker_node.access.searches import Lane, SearchTicket
 from broker_node.base.callbacks import Done
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
-from mq9.access.principal import OPERATOR_NAME, Author
+from broker_node.policy.checks import Guard
 from mq9.common.base.clock import Clock
 from mq9.common.base.shares import Shares
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import GUARD_QUEUE_BYTES_MAX, REFEREE_QUEUE_MAX
 from mq9.errors import NotLoaded, error
-from mq9.policy.checks import Guard
 from mq9.protocol.guard import VERDICTS
 from mq9.protocol.judge import Outcome
 from mq9.protocol.model_status import ModelStatus

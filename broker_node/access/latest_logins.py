@@ -18,10 +18,10 @@ from typing import Final
 
 import msgspec
 
+from broker_node.access.rules.principal import UNKNOWN_GROUPS, Principal
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Row, Store, Table
 from broker_node.storage.records import verified_payload, with_checksum
-from mq9.access.principal import UNKNOWN_GROUPS, Principal
 from mq9.common.base.clock import Clock
 from mq9.common.config.limits import ACCESS_TOKEN_SKEW_S
 from mq9.errors import Mq9Error, StorageError

@@ -17,12 +17,12 @@ from itertools import zip_longest
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker_node.base.holdings import holds
+from broker_node.policy.checks import INJECTION, PARTIAL, Checks
+from broker_node.policy.examples import Examples
 from broker_node.registry.worker import Worker
 from mq9.common.base.shares import Shares
 from mq9.common.config.limits import INJECTION_WAITING_MAX, MODEL_QUEUE_BYTES_MAX
 from mq9.errors import Mq9Error, NotLoaded, error
-from mq9.policy.checks import INJECTION, PARTIAL, Checks
-from mq9.policy.examples import Examples
 from mq9.policy.readers import Reader
 
 if TYPE_CHECKING:

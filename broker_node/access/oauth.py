@@ -23,9 +23,9 @@ import msgspec
 from jwt.types import Options
 
 from broker_node.access import provider_proxy
+from broker_node.access.rules.identities import UnknownKey
+from broker_node.access.rules.principal import UNKNOWN_GROUPS, Identity, Principal
 from broker_node.access.token_claims import Subject, check_audience, shown, subject_of
-from mq9.access.identities import UnknownKey
-from mq9.access.principal import UNKNOWN_GROUPS, Identity, Principal
 from mq9.access.public_keys import TOKEN_ALGORITHMS, PublicKey, keys_in_set
 from mq9.common.base.clock import Clock
 from mq9.common.config.limits import (

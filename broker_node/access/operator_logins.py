@@ -13,10 +13,10 @@ import hmac
 from pathlib import Path
 from typing import Final
 
+from broker_node.access.rules.policy import LOCAL_OPERATOR
+from broker_node.access.rules.principal import Identity
 from mq9.access import login_codes
 from mq9.access.operator_key import FILE, PREFIX, Binding, proof_of
-from mq9.access.policy import LOCAL_OPERATOR
-from mq9.access.principal import Identity
 
 _BYTES_MAX: Final = 256  # of the file
 

@@ -1,4 +1,4 @@
-"""Runs searches of the content policy in a child process (mq9/policy/search_child.py).
+"""Runs searches of the content policy in a child process (broker_node/policy/search_child.py).
 
 A thread would not do: `re`, the codecs and the JSON decoders hold the GIL for a whole call.
 """
@@ -17,7 +17,7 @@ from typing import Any, Final
 
 log = logging.getLogger("mq9.policy")
 
-_COMMAND: Final = (sys.executable, "-P", "-m", "mq9.policy.search_child")
+_COMMAND: Final = (sys.executable, "-P", "-m", "broker_node.policy.search_child")
 _ATTEMPTS: Final = 2
 
 Search = tuple[Callable[[bytes], Any], bytes]

@@ -26,8 +26,8 @@ from math import inf
 from typing import Final, NamedTuple
 
 from broker_node.access.control import AccessControl, Need
+from broker_node.access.rules.principal import Author
 from broker_node.base.timers import RUN_MAX, Timer, TimerHeap
-from mq9.access.principal import Author
 from mq9.common.base.clock import Clock
 from mq9.common.config.bounds import internal_bound
 from mq9.protocol.address import HIDDEN

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 import jwt
 
-from mq9.access.principal import UNKNOWN_GROUPS, WORD_PREFIX, Principal, is_name
+from broker_node.access.rules.principal import UNKNOWN_GROUPS, WORD_PREFIX, Principal, is_name
 from mq9.access.tenants import GROUP_PREFIX
 from mq9.common.config.settings import Settings
 

@@ -18,12 +18,12 @@ from typing import Final
 
 import numpy as np
 
+from broker_node.policy.examples import Examples
+from broker_node.policy.sentences import first_sentences
 from broker_node.registry.embedding import Vectors
 from broker_node.registry.multilingual import LocalModel
 from mq9.common.config.limits import TOPIC_SENTENCES_MAX
-from mq9.policy.examples import Examples
 from mq9.policy.readers import Reader, read_here
-from mq9.policy.sentences import first_sentences
 
 THRESHOLD: Final = 0.25  # a sentence with a higher score is about the topic
 _KERNEL_SHARPNESS: Final = 2.0

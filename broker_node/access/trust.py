@@ -16,12 +16,12 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker_node.access.key_servers import KeyServers, Source
+from broker_node.access.rules.policy import Policy
+from broker_node.access.rules.principal import OPERATOR_NAME, Principal
+from broker_node.access.rules.signers import Trust
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.registry.flatten import card_of, parse_object
 from broker_node.registry.records import UNKNOWN_KEY, Registration
-from mq9.access.policy import Policy
-from mq9.access.principal import OPERATOR_NAME, Principal
-from mq9.access.signers import Trust
 from mq9.access.tenants import GROUP_PREFIX
 from mq9.cards.addresses import ENDPOINTS
 

@@ -18,10 +18,10 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from broker_node.access.control import AccessControl
+from broker_node.access.rules.identities import PendingLogin
+from broker_node.access.rules.policy import ANONYMOUS, OPERATOR
+from broker_node.access.rules.principal import Credentials, Identity
 from broker_node.clients.connect import ConnectOptions
-from mq9.access.identities import PendingLogin
-from mq9.access.policy import ANONYMOUS, OPERATOR
-from mq9.access.principal import Credentials, Identity
 from mq9.common.config.limits import AUTH_ERROR_INTERVAL_S, AUTH_ERROR_NETWORKS_MAX
 from mq9.common.config.settings import Settings
 from mq9.common.files.text_files import bare_token, without_line_break

@@ -32,6 +32,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
 
 from broker_node.access.control import ClientAccess
+from broker_node.access.rules.identities import PendingLogin
+from broker_node.access.rules.principal import NO_ACCOUNT, NO_ACTOR, Actor, Identity, Principal
 from broker_node.base.intake import Usage
 from broker_node.clients.arrival import NO_HEADER, SECOND_HEADER, UNEXPECTED_HEADER
 from broker_node.clients.connect import ConnectOptions
@@ -39,9 +41,7 @@ from broker_node.clients.connection import Connection
 from broker_node.clients.graceful_close import GracefulClose
 from broker_node.clients.session_access import SessionAccess
 from broker_node.pubsub.sublist import Subscription
-from mq9.access.identities import PendingLogin
 from mq9.access.operator_key import PROOF_PREFIX, Binding
-from mq9.access.principal import NO_ACCOUNT, NO_ACTOR, Actor, Identity, Principal
 from mq9.common.base.shares import network_of
 from mq9.common.config.limits import SUBSCRIPTION_TOKENS_MAX
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Protocol
 
 from broker_node.access.control import AccessControl
+from broker_node.access.rules.principal import Principal
 from broker_node.base.intake import Intake
 from broker_node.base.timers import TimerHeap
 from broker_node.clients.authenticator import Authenticator, ErrorSchedule
@@ -22,7 +23,6 @@ from broker_node.pubsub.publisher import Publisher
 from broker_node.pubsub.router import CoreRouter
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.commit import GroupCommit
-from mq9.access.principal import Principal
 from mq9.common.base.shares import Shares
 from mq9.nats.frames import Publish
 

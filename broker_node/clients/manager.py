@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final, Protocol
 
+from broker_node.access.rules.principal import NO_ACCOUNT, Actor, Principal
 from broker_node.base.callbacks import ignore_result
 from broker_node.base.counters import Traffic
 from broker_node.base.holdings import holds
@@ -35,7 +36,6 @@ from broker_node.clients.input_scheduler import InputScheduler
 from broker_node.clients.session import Session
 from broker_node.clients.tally import RequestTally
 from broker_node.mailbox.quota_use import ResourceUse
-from mq9.access.principal import NO_ACCOUNT, Actor, Principal
 from mq9.common.base.clock import Clock
 from mq9.common.base.shares import Shares
 from mq9.common.config import limits

@@ -10,11 +10,11 @@ from typing import Any
 import msgspec
 
 from broker_node.access.control import AccessControl, ClientAccess
+from broker_node.access.rules.policy import ANONYMOUS
+from broker_node.access.rules.principal import Identity
 from broker_node.base.subjects import COMMAND_PREFIX, INBOX_PREFIX, subscribed_address
 from broker_node.base.timers import Timer, TimerHeap
 from broker_node.pubsub.sublist import Subscription
-from mq9.access.policy import ANONYMOUS
-from mq9.access.principal import Identity
 from mq9.access.tenants import tenant_of_inbox
 from mq9.common.base.clock import Clock
 from mq9.nats import encoder

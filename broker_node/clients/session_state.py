@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import msgspec
 
+from broker_node.access.rules.principal import Identity
 from broker_node.base.dialect import Dialect
 from broker_node.clients.connect import ConnectOptions
 from broker_node.clients.session import Session
 from broker_node.commands.request import Request
-from mq9.access.principal import Identity
 from mq9.nats.frames import Publish, Subscribe, Unsubscribe
 
 

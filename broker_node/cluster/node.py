@@ -24,6 +24,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from broker_node.access.outages import policy_outages
+from broker_node.access.rules.grants import has_name_prefix
 from broker_node.base.callbacks import Done
 from broker_node.base.ticks import aligned_delay_s
 from broker_node.cluster.discovery.coordinator import DiscoveryCoordinator
@@ -46,9 +47,12 @@ from broker_node.cluster.routing.mailbox_router import MailboxRouter
 from broker_node.cluster.transport.link import BrokerLink
 from broker_node.cluster.transport.peers import VERSION, VERSION_MIN, PeerLinks, SharedWithSession
 from broker_node.cluster.view import ReplicaState
+from broker_node.policy.checks import Checks
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.pause import BackupPauses
-from mq9.access.grants import has_name_prefix
+from meta_service.api.slow_brokers import slow_text
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1.peer_pb2 import ENOUGH_ROOM, PeerBatch, PeerHello, Standing
 from mq9.access.lines import Line, read_line
 from mq9.access.tenants import EXACT
 from mq9.common.config.features import (
@@ -66,10 +70,6 @@ from mq9.common.config.features import (
 from mq9.common.config.settings import WILDCARDS, check_cluster, host_port
 from mq9.common.files.text_files import lines_of
 from mq9.errors import Mq9Error, error
-from mq9.meta.slow_brokers import slow_text
-from mq9.policy.checks import Checks
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1.peer_pb2 import ENOUGH_ROOM, PeerBatch, PeerHello, Standing
 
 if TYPE_CHECKING:
     from broker_node.base.loop_hooks import Cancellable

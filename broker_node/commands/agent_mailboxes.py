@@ -19,12 +19,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from broker_node.access.rules.principal import NO_ACCOUNT, Principal
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.commands.names import resolve
 from broker_node.commands.request import Request, Scope, address_in
 from broker_node.partitions.partition import Partition
 from broker_node.registry.clients import MailboxOwner
-from mq9.access.principal import NO_ACCOUNT, Principal
 from mq9.errors import Mq9Error, error
 from mq9.protocol.agent_names import address_of
 

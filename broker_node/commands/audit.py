@@ -15,13 +15,13 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection
 from typing import Final
 
+from broker_node.access.rules.policy import Policy, describe_change
+from broker_node.access.rules.principal import NO_ACTOR, Actor
 from broker_node.base.callbacks import Done
 from broker_node.base.subjects import subscribed_address, visible_subject
 from broker_node.mailbox.audit_log import AuditEvent, AuditLog
 from broker_node.partitions.partition import Partition
 from broker_node.pubsub.client import Client
-from mq9.access.policy import Policy, describe_change
-from mq9.access.principal import NO_ACTOR, Actor
 from mq9.common.base.clock import Clock
 from mq9.common.base.shares import network_of
 from mq9.common.config.limits import (

@@ -20,11 +20,11 @@ from broker_node.mailbox.writing.screening import (
     rejection,
     run_check,
 )
+from broker_node.policy.checks import INJECTION, Action, Check, Finding, summary
 from broker_node.registry.flatten import STRINGS_MAX, cards_of, parse_object
 from broker_node.registry.requests import RESTRICTED, AgentBody, parse_agent
 from mq9.cards.addresses import check_urls
 from mq9.common.config.limits import CARD_TEXTS_SCORED_MAX, INJECTION_CHARS_MAX
-from mq9.policy.checks import INJECTION, Action, Check, Finding, summary
 
 _A2A_FIELDS: Final = frozenset(
     ("protocolVersion", "supportedInterfaces", "preferredTransport", "defaultInputModes", "skills")

@@ -34,6 +34,8 @@ from broker_node.mailbox.writing.screening import (
     tags_for_session,
     topic_question,
 )
+from broker_node.policy.checks import Action, Check, Checks, Finding, is_sealed_value, violation
+from broker_node.policy.marks import tags_for
 from broker_node.storage.object_rows import ObjectLink
 from mq9.common.config.features import TASK_LABELS
 from mq9.common.config.limits import (
@@ -42,8 +44,6 @@ from mq9.common.config.limits import (
     SESSION_RESULT_BYTES_MAX,
 )
 from mq9.nats.frames import Publish
-from mq9.policy.checks import Action, Check, Checks, Finding, is_sealed_value, violation
-from mq9.policy.marks import tags_for
 from mq9.policy.readers import Budget, OverBudget, Reader, read_here
 
 # One search can read this many characters, even if each has four bytes.

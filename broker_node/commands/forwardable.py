@@ -6,12 +6,12 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from broker_node.access.control import ClientAccess
+from broker_node.access.rules.principal import NO_ACCOUNT, NO_ACTOR, Actor, Author, Principal
 from broker_node.base.dialect import Dialect
 from broker_node.base.loops import BurstReplies
 from broker_node.pubsub.client import Client
 from broker_node.pubsub.sublist import Subscription
 from broker_node.registry.clients import DISCONNECTED
-from mq9.access.principal import NO_ACCOUNT, NO_ACTOR, Actor, Author, Principal
 from mq9.errors import Mq9Error, from_reply
 from mq9.nats.frames import Publish
 from mq9.protocol.message import Fetched

@@ -25,6 +25,7 @@ from math import inf
 from typing import Final
 
 from broker_node.access.control import ClientAccess
+from broker_node.access.rules.grants import Decision
 from broker_node.commands.registrants import names_of
 from broker_node.commands.request import Command, Permission, Request, Route, Scope, address_in
 from broker_node.commands.routing.need import is_for_capability
@@ -34,7 +35,6 @@ from broker_node.mailbox.model import HIDDEN_PREFIX
 from broker_node.mailbox.writing.admission import check_item, check_send, needs_grants, priority_in
 from broker_node.pubsub.client import Client
 from broker_node.registry.requests import RESTRICTED, parse_agent
-from mq9.access.grants import Decision
 from mq9.common.config.features import RESTRICTED_FIELDS, ROUTING
 from mq9.errors import RETRY_AFTER, Forbidden, Mq9Error, error
 from mq9.protocol.address import public_address, split_token

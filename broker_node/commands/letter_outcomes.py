@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from broker_node.access.rules.principal import OPERATOR_NAME
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
@@ -25,7 +26,6 @@ from broker_node.mailbox.writing.letter_outcomes import (
 )
 from broker_node.partitions.partition import Partition
 from broker_node.storage.layout import slot_of
-from mq9.access.principal import OPERATOR_NAME
 from mq9.common.base.clock import shown_ms
 from mq9.common.config.features import RETURNED_LETTERS
 from mq9.errors import Mq9Error, NotFound, error

@@ -26,14 +26,14 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.shared.joined_parts import NO_LABEL, Label
 from broker_node.mailbox.shared.output import Hold, Output, Part
 from broker_node.mailbox.writing.screening import lines_for
+from broker_node.policy.checks import Check
+from broker_node.policy.sentences import unfinished_chars
 from mq9.common.config.limits import (
     OUTPUT_HELD_PARTS_MAX,
     OUTPUT_PARTS_BYTES_MAX,
     SENTENCE_CHARS_MAX,
 )
 from mq9.errors import Forbidden, NotLoaded, UnavailableError
-from mq9.policy.checks import Check
-from mq9.policy.sentences import unfinished_chars
 
 # This much earlier text is searched again, because a match or a sentence can begin there.
 _EARLIER_BYTES: Final = 1024

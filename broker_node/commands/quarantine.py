@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from broker_node.access.control import Need
+from broker_node.access.rules.principal import OPERATOR_NAME
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Definition, Mailbox
 from broker_node.mailbox.state.task_record import Task
@@ -18,7 +19,6 @@ from broker_node.mailbox.tasks.reviews import HELD_REASON
 from broker_node.mailbox.writing.admission import NewMessage, Offer, admit, admit_all
 from broker_node.mailbox.writing.screening import lines_for
 from broker_node.partitions.partition import Partition
-from mq9.access.principal import OPERATOR_NAME
 from mq9.errors import Mq9Error, error
 from mq9.protocol.replies import success
 

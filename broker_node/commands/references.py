@@ -19,6 +19,7 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
+from broker_node.access.rules.principal import OPERATOR_NAME
 from broker_node.commands.content import TaskScreening
 from broker_node.commands.request import Request
 from broker_node.commands.search_order import pause
@@ -27,14 +28,13 @@ from broker_node.mailbox.tasks.update_terms import TaskUpdate
 from broker_node.mailbox.writing.admission import Offer, attach, attach_files
 from broker_node.mailbox.writing.screening import run_check
 from broker_node.mailbox.writing.transfers import ObjectInquiry, ObjectReply
+from broker_node.policy.checks import is_sealed_message, is_sealed_value
+from broker_node.policy.references import references_in
 from broker_node.storage.object_rows import ObjectLink, object_digest
-from mq9.access.principal import OPERATOR_NAME
 from mq9.common.config.features import OBJECTS, SNAPSHOT_OBJECTS, SUBTASKS
 from mq9.common.config.limits import OBJECT_PARTS_MAX, TASK_FILES_MAX, TASK_SNAPSHOT_BYTES_MAX
 from mq9.common.files.json_depth import shallow
 from mq9.errors import Mq9Error, error
-from mq9.policy.checks import is_sealed_message, is_sealed_value
-from mq9.policy.references import references_in
 from mq9.protocol.headers import files_in, lines, object_in
 
 is_object_id: Final = re.compile(rb"[0-9a-f]{32}").fullmatch

@@ -6,14 +6,14 @@ from contextlib import suppress
 from hashlib import blake2s
 from typing import Final
 
+from broker_node.access.rules.policy import ANONYMOUS
+from broker_node.access.rules.principal import OPERATOR_NAME
 from broker_node.base.callbacks import ignore_result
 from broker_node.commands.request import Permission, Request
 from broker_node.registry.clients import Registrant
 from broker_node.registry.pulses import Renewal
 from broker_node.registry.requests import AgentBody, parse_agent
 from broker_node.registry.roster import label_in
-from mq9.access.policy import ANONYMOUS
-from mq9.access.principal import OPERATOR_NAME
 from mq9.access.tenants import NO_TENANT, Names, first_word
 from mq9.common.config.features import DECLARATIONS, REROUTING, TENANT_ADDRESSES
 from mq9.common.config.limits import AGENT_LEASE_CHARS_MAX, AGENT_LEASE_CHARS_MIN

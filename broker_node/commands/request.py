@@ -23,6 +23,7 @@ import msgspec
 from broker_node.access.control import AccessControl, ClientAccess, Need, Refusal
 from broker_node.access.guards import GuardTicket
 from broker_node.access.model_queue import ModelQueue
+from broker_node.access.rules.principal import NO_ACCOUNT, Actor, Author, Principal
 from broker_node.base import dialect
 from broker_node.base.counters import Counters, Durations
 from broker_node.base.dialect import Dialect
@@ -45,7 +46,6 @@ from broker_node.registry.registry import Registry
 from broker_node.registry.requests import parse_agent
 from broker_node.storage.layout import owner_of_ids
 from broker_node.v1.directory import PublicDirectory
-from mq9.access.principal import NO_ACCOUNT, Actor, Author, Principal
 from mq9.access.tenants import NO_TENANT, Names
 from mq9.common.base.clock import Clock
 from mq9.common.config.limits import (

@@ -9,10 +9,10 @@ from typing import Final
 
 import msgspec
 
+from broker_node.access.rules.principal import Author
 from broker_node.access.searches import Lane
 from broker_node.commands.request import Broker, Request, Scope, address_in
 from broker_node.mailbox.writing.screening import name_of_user, search_ticket
-from mq9.access.principal import Author
 from mq9.errors import Mq9Error, NotLoaded
 from mq9.nats.frames import Publish
 from mq9.protocol.requests import decode

@@ -10,8 +10,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from broker_node.access.control import ClientAccess
+from broker_node.access.rules.principal import OPERATOR_NAME
 from broker_node.registry.visibility import PUBLIC, Patterns, Rule, Visibility
-from mq9.access.principal import OPERATOR_NAME
 from mq9.protocol.routing import Routing
 
 AGENTS: Final = b"$agents"

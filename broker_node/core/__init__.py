@@ -17,6 +17,16 @@ from __future__ import annotations
 from broker_node.access.control import AccessControl, ClientAccess, Need
 from broker_node.access.guards import GuardTicket
 from broker_node.access.operator_logins import identity_for_relay
+from broker_node.access.rules.identities import API_KEY_PREFIX, PendingLogin
+from broker_node.access.rules.policy import ANONYMOUS, OPERATOR
+from broker_node.access.rules.principal import (
+    NO_ACCOUNT,
+    NO_ACTOR,
+    Actor,
+    Author,
+    Identity,
+    Principal,
+)
 from broker_node.access.searches import SearchTicket
 from broker_node.access.stops import Activity
 from broker_node.base.callbacks import Done, ignore_result
@@ -170,6 +180,7 @@ from broker_node.partitions.tenant_state import (
     slots_of,
 )
 from broker_node.partitions.waiting_work import NO_GROUP, Progress, WaitingWork, find_work
+from broker_node.policy.checks import SEALED_START, is_sealed_value
 from broker_node.pubsub.client import Client, ReplyToBurst
 from broker_node.pubsub.profile import LIVE_START
 from broker_node.pubsub.publisher import OBSERVED_BYTES, Confirmation, PublishOptions
@@ -232,6 +243,18 @@ __all__ = [  # noqa: RUF022  # by topic
     "url_address",
     # Work for a client, with its rights
     "AccessControl",
+    "ANONYMOUS",
+    "API_KEY_PREFIX",
+    "NO_ACCOUNT",
+    "NO_ACTOR",
+    "OPERATOR",
+    "Actor",
+    "Author",
+    "Identity",
+    "PendingLogin",
+    "Principal",
+    "SEALED_START",
+    "is_sealed_value",
     "Activity",
     "AnySession",
     "Client",

@@ -43,6 +43,7 @@ import msgspec
 from broker_node.access.control import AccessControl
 from broker_node.access.guards import Guards
 from broker_node.access.model_queue import ModelQueue
+from broker_node.access.rules.principal import Author
 from broker_node.base import observers
 from broker_node.base.counters import Counters
 from broker_node.base.holdings import holds
@@ -101,7 +102,6 @@ from broker_node.storage.memory_store import MemoryBudget, MemoryStore
 from broker_node.storage.s3_archive import S3Objects
 from broker_node.storage.timekeeper import open_timekeeper
 from broker_node.v1.directory import PublicDirectory
-from mq9.access.principal import Author
 from mq9.common.base.clock import Clock
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.features import AGENT_INSTANCES, AGENT_LEASES, HELD_NAMES, SUCCESSORS

@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 
 from broker_node.access.control import ClientAccess
+from broker_node.access.rules.principal import Actor, Identity
 from broker_node.base.callbacks import Done
 from broker_node.base.coroutines import wait
 from broker_node.base.holdings import holds
@@ -44,7 +45,6 @@ from broker_node.pubsub.client import Client
 from broker_node.pubsub.publisher import PublishOptions
 from broker_node.pubsub.sublist import Receiver, Subscription
 from broker_node.registry.clients import Presence
-from mq9.access.principal import Actor, Identity
 from mq9.common.base.shares import network_of
 from mq9.common.config.limits import AMQP_HEADERS_BYTES_MAX, HEADERS_BYTES_MAX
 from mq9.errors import Mq9Error, error, from_reply

@@ -19,11 +19,11 @@ from broker_node.base.coroutines import wait
 from broker_node.base.subjects import COMMAND_PREFIX
 from broker_node.commands.request import Request
 from broker_node.dispatch.port import Port, failure_in
+from broker_node.policy.checks import GUARD, INJECTION, Action, Finding, violation
 from mq9.common.base.clock import stored_ms
 from mq9.common.config.limits import JUDGE_QUESTIONS_MAX, JUDGE_TASK_TTL_S, REFEREE_WORK_S_MAX
 from mq9.errors import Mq9Error
 from mq9.nats.replies import header_block
-from mq9.policy.checks import GUARD, INJECTION, Action, Finding, violation
 from mq9.protocol.guard import PROBE_TEXT, GuardedMessage
 from mq9.protocol.judge import Outcome
 from mq9.protocol.model_status import TIMEOUT_HEADER, ModelReport, ModelState, ModelStatus

@@ -22,12 +22,12 @@ from typing import Final
 import msgspec
 
 from broker_node.access.control import AccessControl
+from broker_node.access.rules.principal import Principal
+from broker_node.access.rules.quotas import Terms
 from broker_node.mailbox.quota_use import QuotaUse, ResourceUse
 from broker_node.storage.interface import Batch, Store, StoreStat, Table
 from broker_node.storage.layout import account_key, shard_range
 from broker_node.storage.records import verified_payload, with_checksum
-from mq9.access.principal import Principal
-from mq9.access.quotas import Terms
 from mq9.common.base.shares import Shares, share_of_one
 from mq9.errors import StorageError, error
 

@@ -32,6 +32,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
+from broker_node.access.rules.principal import NO_ACTOR, Actor
 from broker_node.base.holdings import holds
 from broker_node.mailbox.eviction_log import Evicted
 from broker_node.mailbox.host import PartitionHost
@@ -45,7 +46,6 @@ from broker_node.storage.layout import (
     unpack_audit_key,
 )
 from broker_node.storage.records import verified_payload, with_checksum
-from mq9.access.principal import NO_ACTOR, Actor
 from mq9.common.base.clock import shown_ms, stored_ms
 from mq9.common.config.features import AUDIT, SHARED_AUDIT
 from mq9.common.config.limits import AUDIT_EVENTS_PER_ROW, AUDIT_WAIT_MS, GENERATED_ADDRESS_CHARS

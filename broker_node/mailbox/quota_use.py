@@ -19,8 +19,8 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from mq9.access.principal import Principal
-from mq9.access.quotas import NO_QUOTA, Quota, Terms
+from broker_node.access.rules.principal import Principal
+from broker_node.access.rules.quotas import NO_QUOTA, Quota, Terms
 from mq9.common.config.limits import QUOTA_REPORT_PARTS, TRIM_FRACTION
 
 Measure = Literal["connections", "mailboxes", "bytes"]  # the fields of `Quota`

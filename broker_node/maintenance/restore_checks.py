@@ -14,10 +14,10 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from broker_node.restoration.slot_copies import NO_COPY, BrokerDisk, Copy
 from broker_node.storage.backup import STOPPED, Manifest
+from meta_service.api.shards import origin_of, shard_of, shards_in
 from meta_service.change import View, holders
 from meta_service.elections import order
 from mq9.errors import error
-from mq9.meta.shards import origin_of, shard_of, shards_in
 
 
 def check_moments(

@@ -28,12 +28,12 @@ from broker_node.storage.directory import make_directory
 from broker_node.storage.interface import Table
 from broker_node.storage.restore_folder import Folders, restoring
 from broker_node.storage.restore_folder import has_data as has_data  # noqa: PLC0414  # for callers
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.stored_state import StoredState, read_state
 from mq9.common.config.limits import SLOTS
 from mq9.common.files.access_notes import PATH_FILE, RESTORED_FILE, default_file
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.lmdb_format.lmdb_file import DATA_FILE
-from mq9.v1 import meta_pb2 as meta
 
 _NOT_ONE_MOMENT: Final = (
     "the parts were copied one after the other, so messages between slots can be lost or doubled"

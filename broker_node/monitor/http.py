@@ -19,8 +19,8 @@ from broker_node.monitor.metrics import registry_of
 from mq9.monitor.http import MonitorServer, json_page, metrics_page, page_with_status
 
 if TYPE_CHECKING:
+    from broker_node.access.rules.principal import Identity
     from broker_node.monitor.pages import Page, Query, Server
-    from mq9.access.principal import Identity
 
 _OF_CONSOLE: Final = "/console/pages"
 

@@ -19,9 +19,7 @@ from broker_node.monitor.pages import Page, Query, Server, completed, page_numbe
 from broker_node.storage.interface import Store, Table
 from broker_node.storage.layout import SEQUENCE_BITS, mailbox_key, mailbox_range, pack_u64
 from broker_node.storage.records import unpack_state, verified_payload
-from mq9.common.config.limits import GROUPS_PER_MAILBOX_MAX, MONITOR_PAGE_MAX
-from mq9.errors import StorageError
-from mq9.meta.offsets import (
+from meta_service.api.offsets import (
     MAILBOXES_PER_LOOKUP,
     SLOTS_PER_READ,
     GroupOffsets,
@@ -30,13 +28,15 @@ from mq9.meta.offsets import (
     read_offsets,
     with_names,
 )
+from mq9.common.config.limits import GROUPS_PER_MAILBOX_MAX, MONITOR_PAGE_MAX
+from mq9.errors import StorageError
 from mq9.monitor.queries import BadQuery, is_set
 from mq9.protocol.address import HIDDEN
 
 if TYPE_CHECKING:
     from broker_node.access.control import ClientAccess
     from broker_node.cluster.node import ClusterNode
-    from mq9.v1 import meta_pb2 as meta
+    from meta_service.api.v1 import meta_pb2 as meta
 
 NAMES: Final = "names"  # the page that brokers ask each other for; it has private addresses
 ANY_BROKER: Final = "*"  # in place of a leader, because tenants do not learn the names of brokers

@@ -15,10 +15,10 @@ import msgspec
 from broker_node.base.coroutines import wait
 from broker_node.commands.forwardable import InternalRequest
 from broker_node.monitor.pages import Page, Query, Server, completed
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.features import MONITOR_PAGES
 from mq9.common.config.limits import MONITOR_CONNECTIONS_MAX
 from mq9.errors import Mq9Error, error
-from mq9.v1 import meta_pb2 as meta
 
 READ_PAGE: Final = b"$mq9.IN.MONITOR.PAGE"
 

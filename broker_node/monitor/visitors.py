@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import web
 
+from broker_node.access.rules.identities import PendingLogin
+from broker_node.access.rules.principal import Actor, Identity
 from broker_node.clients.connect import ConnectOptions
 from broker_node.monitor.console import credentials_of, peer_of
-from mq9.access.identities import PendingLogin
-from mq9.access.principal import Actor, Identity
 from mq9.common.base.shares import network_of
 from mq9.errors import Mq9Error
 

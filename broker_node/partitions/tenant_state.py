@@ -9,12 +9,12 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
+from broker_node.access.rules.principal import Author
 from broker_node.base.callbacks import Done
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import mailbox_key
-from mq9.access.principal import Author
 from mq9.access.tenants import GROUP_PREFIX
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import SLOTS

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from typing import Protocol
 
 from broker_node.access.control import ClientAccess
+from broker_node.access.rules.principal import Actor, Principal
 from broker_node.base.dialect import Dialect
 from broker_node.base.loops import BurstReplies
 from broker_node.pubsub.sublist import Subscription
 from broker_node.registry.clients import Presence
-from mq9.access.principal import Actor, Principal
 from mq9.nats.frames import Publish
 from mq9.protocol.message import Fetched
 

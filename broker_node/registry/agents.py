@@ -40,6 +40,7 @@ from zlib import crc32
 
 import msgspec
 
+from broker_node.access.rules.principal import OPERATOR_NAME
 from broker_node.base.callbacks import ignore_result
 from broker_node.registry.clients import DISCONNECTED, Presence
 from broker_node.registry.deadlines import Deadlines
@@ -58,7 +59,6 @@ from broker_node.registry.roster import UNAVAILABLE as UNAVAILABLE  # noqa: PLC0
 from broker_node.registry.scans import Steps, chunks, in_steps, sorted_in_steps
 from broker_node.registry.table_changes import TableChanges
 from broker_node.registry.visibility import Rule, Visibility
-from mq9.access.principal import OPERATOR_NAME
 from mq9.common.base.shares import Shares
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import AGENT_GONE_S, AGENT_RECONNECT_S, EXPIRED_CARDS_MAX

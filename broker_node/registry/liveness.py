@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from broker_node.access.rules.principal import Author
 from broker_node.base.holdings import holds
 from broker_node.registry.agents import ONLINE, Agent, AgentTable
 from broker_node.registry.deadlines import Deadlines
@@ -31,7 +32,6 @@ from broker_node.registry.pauses import Pauses
 from broker_node.registry.pulses import GAP_MS_MIN, NEVER_MS, Lease, Pulse, Renewal
 from broker_node.registry.records import PulseRow, Registration, Report, pulse_key
 from broker_node.registry.roster import HEARTBEATS_MISSED_MAX, instance_of
-from mq9.access.principal import Author
 from mq9.common.base.clock import Clock
 from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from broker_node.access.rules.principal import Author
 from broker_node.registry.records import PulseRow
-from mq9.access.principal import Author
 
 if TYPE_CHECKING:
     from broker_node.registry.agents import Agent

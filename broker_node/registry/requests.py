@@ -14,10 +14,10 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from broker_node.access.rules.principal import is_grantee
 from broker_node.registry.flatten import card_of, cards_of, tags_of
 from broker_node.registry.records import STATES
 from broker_node.registry.visibility import PUBLIC, Visibility
-from mq9.access.principal import is_grantee
 from mq9.access.tenants import NO_TENANT, Names
 from mq9.common.config import limits
 from mq9.common.files.json_depth import shallow

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from mq9.access.principal import OPERATOR_NAME
+from broker_node.access.rules.principal import OPERATOR_NAME
 from mq9.nats.subjects import matches_tokens
 
 

@@ -1,5 +1,4 @@
-"""Access control: who a client is (`identities`), and what it may do (`grants`).
+"""What clients share with access control: tenants, public keys, and the key of a local operator.
 
-This package decides, and knows no client connections. The broker passes it what a client sent, and
-acts on the result.
+broker_node/access/rules/ decides who a client is, and what it may do.
 """

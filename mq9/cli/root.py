@@ -22,67 +22,67 @@ from mq9.cli.common.parameters import connection_options
 from mq9.common.config import editions
 from mq9.errors import Mq9Error
 
-# The sections of `--help`, the most used first. Each one maps a noun to the module of mq9.cli whose
-# group `app` contains it.
+# The sections of `--help`, the most used first. Each one maps a noun to the module whose group
+# `app` contains it.
 SECTIONS: Final = {
     "Start here": {
-        "server": "servers.server",
-        "work": "tasks.work",
-        "task": "tasks.task",
-        "console": "diagnosis.console",
+        "server": "broker_node.cli.servers.server",
+        "work": "mq9.cli.tasks.work",
+        "task": "mq9.cli.tasks.task",
+        "console": "broker_node.cli.diagnosis.console",
     },
     "Mailboxes and messages": {
-        "mailbox": "mailboxes.mailbox",
-        "send": "messages.send",
-        "fetch": "messages.fetch",
-        "watch": "messages.watch",
-        "query": "messages.fetch",
-        "ack": "messages.ack",
-        "delete": "messages.ack",
-        "dlq": "mailboxes.dlq",
-        "schedule": "messages.schedule",
-        "delayed": "messages.delayed",
-        "webhook": "mailboxes.webhook",
+        "mailbox": "mq9.cli.mailboxes.mailbox",
+        "send": "mq9.cli.messages.send",
+        "fetch": "mq9.cli.messages.fetch",
+        "watch": "mq9.cli.messages.watch",
+        "query": "mq9.cli.messages.fetch",
+        "ack": "mq9.cli.messages.ack",
+        "delete": "mq9.cli.messages.ack",
+        "dlq": "mq9.cli.mailboxes.dlq",
+        "schedule": "mq9.cli.messages.schedule",
+        "delayed": "mq9.cli.messages.delayed",
+        "webhook": "mq9.cli.mailboxes.webhook",
     },
     "Agents": {
-        "agent": "agents.agent",
-        "mcp": "agents.coding_agent",
-        "inbox": "agents.coding_agent",
-        "a2a": "agents.a2a",
+        "agent": "mq9.cli.agents.agent",
+        "mcp": "mq9.cli.agents.coding_agent",
+        "inbox": "mq9.cli.agents.coding_agent",
+        "a2a": "mq9.cli.agents.a2a",
     },
     "Access": {
-        "context": "security.context",
-        "user": "security.access",
-        "grant": "security.access",
-        "policy": "security.policy",
-        "key": "security.key",
-        "audit": "security.audit",
-        "tenant": "security.tenant",
+        "context": "broker_node.cli.security.context",
+        "user": "broker_node.cli.security.access",
+        "grant": "broker_node.cli.security.access",
+        "policy": "broker_node.cli.security.policy",
+        "key": "broker_node.cli.security.key",
+        "audit": "broker_node.cli.security.audit",
+        "tenant": "broker_node.cli.security.tenant",
     },
     "Diagnosis": {
-        "top": "diagnosis.top",
-        "check": "diagnosis.check",
-        "errors": "diagnosis.errors",
-        "bench": "diagnosis.bench",
-        "version": "diagnosis.version",
+        "top": "broker_node.cli.diagnosis.top",
+        "check": "broker_node.cli.diagnosis.check",
+        "errors": "broker_node.cli.diagnosis.errors",
+        "bench": "broker_node.cli.diagnosis.bench",
+        "version": "broker_node.cli.diagnosis.version",
     },
     "Clusters": {
-        "cluster": "clusters.cluster",
-        "broker": "servers.server",
-        "meta": "servers.server",
-        "peers": "clusters.peers",
+        "cluster": "broker_node.cli.clusters.cluster",
+        "broker": "broker_node.cli.servers.server",
+        "meta": "broker_node.cli.servers.server",
+        "peers": "broker_node.cli.clusters.peers",
     },
     "Data directories": {
-        "backup": "directories.backup",
-        "restore": "directories.backup",
-        "verify": "directories.verify",
-        "repair": "directories.verify",
-        "trim": "directories.trim",
+        "backup": "broker_node.cli.directories.backup",
+        "restore": "broker_node.cli.directories.backup",
+        "verify": "broker_node.cli.directories.verify",
+        "repair": "broker_node.cli.directories.verify",
+        "trim": "broker_node.cli.directories.trim",
     },
     "JetStream and MQTT": {
-        "stream": "protocols.jetstream",
-        "bucket": "protocols.jetstream",
-        "mqtt": "protocols.mqtt",
+        "stream": "mq9.cli.protocols.jetstream",
+        "bucket": "mq9.cli.protocols.jetstream",
+        "mqtt": "mq9.cli.protocols.mqtt",
     },
 }
 MODULES: Final = {noun: module for section in SECTIONS.values() for noun, module in section.items()}
@@ -106,7 +106,7 @@ def _load_noun(name: str) -> click.Command:
     If the group of the module has no command with this name, the group itself is the noun, and its
     commands are the verbs, as in `mailbox create`.
     """
-    app: click.Group = import_module(f"mq9.cli.{MODULES[name]}").app
+    app: click.Group = import_module(MODULES[name]).app
     return app.commands.get(name, app)
 
 

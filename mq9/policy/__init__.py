@@ -1,4 +1,1 @@
-"""The content policy: what a message contains, and what the access document does with it.
-
-See docs/run/security.md.
-"""
+"""Finds the texts in a payload, for the content policy (broker_node/policy/) and the chat guard."""

@@ -12,7 +12,7 @@ from uuid import uuid4
 import pytest
 
 import mq9
-from mq9.access.passwords import hash_password
+from broker_node.access.rules.passwords import hash_password
 from mq9.client.requests.agent_key import is_temporary
 from mq9.protocol.agent_names import address_of, hashed_address
 from sdk.conformance.driver import Driver, DriverError

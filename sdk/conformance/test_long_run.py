@@ -16,7 +16,7 @@ from hashlib import sha256
 import pytest
 
 import mq9
-from mq9.cli.clusters.cluster_session import change_cluster
+from broker_node.cli.clusters.cluster_session import change_cluster
 from mq9.protocol.task_references import hide_task_ids
 from sdk.conformance.relays import relay_command, running_relay
 from sdk.conformance.renewals import GRANTS, USER, renewed_token

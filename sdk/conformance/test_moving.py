@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from mq9.cli.clusters.cluster_session import change_cluster
+from broker_node.cli.clusters.cluster_session import change_cluster
 from sdk.conformance.driver import Driver, DriverError
 from sdk.conformance.sdks import trusting_driver
 from tests.client.proxy import Proxy

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
 from mq9.access.tenants import grants_of
 
 KEYS = {name: new_api_key(name) for name in ("acme", "beta", "partner", "reader")}

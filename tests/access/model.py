@@ -9,7 +9,7 @@ from __future__ import annotations
 from itertools import product
 from typing import Final, NamedTuple
 
-from mq9.access.principal import Principal
+from broker_node.access.rules.principal import Principal
 from tests.nats.matching import matches
 
 SUBJECTS: Final = [

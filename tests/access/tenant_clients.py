@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
 from mq9.access.tenants import grants_of, inbox_prefix
 from tests.support.later import BrokersWithUsers
 from tests.support.nats_in_process import NatsClient

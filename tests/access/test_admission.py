@@ -11,11 +11,11 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
+from broker_node.access.rules.principal import Author
 from broker_node.mailbox.operations.sends import is_simple_task
 from broker_node.mailbox.writing import admission
 from broker_node.mailbox.writing.admission import CLIENT, NewMessage, Offer, Origin, admit
 from broker_node.mailbox.writing.writer import is_plain
-from mq9.access.principal import Author
 from mq9.errors import Mq9Error
 from mq9.protocol import broker_headers
 from mq9.protocol import options as table

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import mq9
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
 from mq9.protocol.agent_names import hashed_address
 from tests.conftest import MakeServer
 from tests.support.server import ServerProcess

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 import mq9
+from broker_node.access.rules.identities import new_api_key
+from broker_node.access.rules.passwords import hash_password
+from broker_node.cli.security.audit import _read
 from mq9.access import operator_key
-from mq9.access.identities import new_api_key
-from mq9.access.passwords import hash_password
-from mq9.cli.security.audit import _read
 from tests.cli.conftest import COMMAND, TIMEOUT_S, Cli, environment
 from tests.conftest import MakeServer
 from tests.support.raw import Closed, RawClient

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from mq9.access.principal import Identity, Principal
+from broker_node.access.rules.principal import Identity, Principal
 from mq9.testing.broker import InProcessBroker
 
 PLANNER = Identity(Principal("planner"), "none", "")

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
+from broker_node.access.rules.identities import new_api_key
+from broker_node.access.rules.passwords import hash_password
 from mq9.access import operator_key
-from mq9.access.identities import new_api_key
-from mq9.access.passwords import hash_password
 from tests.access.replies import error_code
 from tests.broker.socketless import SocketlessConnection
 from tests.cli.conftest import COMMAND, TIMEOUT_S, environment

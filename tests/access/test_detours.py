@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
 from tests.conftest import MakeServer
 from tests.support.raw import RawClient
 

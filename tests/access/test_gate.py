@@ -9,10 +9,10 @@ from typing import Any, Final
 
 import pytest
 
+from broker_node.access.rules.principal import Identity, Principal
 from broker_node.commands.request import Command, Request, Scope
 from broker_node.installed import COMMANDS, EXTENSIONS, FOLDERS
 from broker_node.monitor.http import PAGES
-from mq9.access.principal import Identity, Principal
 from mq9.errors import Mq9Error
 from mq9.protocol.options import SendOptions
 from mq9.testing.broker import InProcessBroker, InProcessClient

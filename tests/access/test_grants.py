@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from mq9.access.grants import PRIORITIES, Decision, Grants, parse_grant
-from mq9.access.principal import Principal
+from broker_node.access.rules.grants import PRIORITIES, Decision, Grants, parse_grant
+from broker_node.access.rules.principal import Principal
 from mq9.common.config.limits import GRANT_CHARS_MAX, GRANTS_MAX
 from mq9.errors import Mq9Error
 from mq9.protocol import priority

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from broker_node.access.rules.principal import Identity, Principal
 from broker_node.storage.layout import owner_of_ids, shared_ids_key
-from mq9.access.principal import Identity, Principal
 from mq9.common.config.features import OWNED_IDS
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.cluster.in_process_cluster import ClusterBroker, InProcessCluster

@@ -14,9 +14,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mq9.access.identities import Identities, new_api_key
-from mq9.access.passwords import hash_password
-from mq9.access.principal import Credentials, Identity, Principal
+from broker_node.access.rules.identities import Identities, new_api_key
+from broker_node.access.rules.passwords import hash_password
+from broker_node.access.rules.principal import Credentials, Identity, Principal
 from mq9.common.config.limits import IDENTITIES_MAX
 from mq9.errors import Mq9Error
 from tests.support.certificates import Authority, client_context

@@ -11,13 +11,13 @@ import pytest
 
 from broker_node.access.control import Need
 from broker_node.access.latest_logins import LOGIN_ROWS
+from broker_node.access.rules.principal import Author, Principal
 from broker_node.cluster.membership.combined_store import combine_stores
 from broker_node.cluster.routing.login_reports import LoginReports
 from broker_node.restoration.data_files import FileReader, FileWriter
 from broker_node.restoration.slot_copies import SlotCopies
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.lmdb_store import LmdbStore
-from mq9.access.principal import Author, Principal
 from mq9.testing.broker import InProcessBroker, header_block
 from tests.access.situations import SITUATIONS, lines_of
 from tests.cluster.server_data import merged

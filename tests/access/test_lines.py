@@ -7,8 +7,8 @@ import json
 import pytest
 from jwt.algorithms import ECAlgorithm
 
+from broker_node.access.rules.policy import Policy, describe_change
 from mq9.access.lines import read_line
-from mq9.access.policy import Policy, describe_change
 from mq9.access.public_keys import source_of
 from mq9.errors import Mq9Error
 from tests.cards.signed_card import KEY

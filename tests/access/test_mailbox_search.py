@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from broker_node.access.rules.identities import new_api_key
 from broker_node.mailbox.listing import MailboxFilter, Page
-from mq9.access.identities import new_api_key
 from mq9.errors import Mq9Error
 from mq9.testing.broker import InProcessBroker
 from tests.cluster.in_process_cluster import InProcessCluster

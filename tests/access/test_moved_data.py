@@ -9,7 +9,7 @@ from typing import Final
 import pytest
 
 import mq9
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
 from tests.cli.conftest import Cli
 from tests.cli.sample_data import running
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from mq9.access.grants import Grants, parse_grant
-from mq9.access.principal import Principal
+from broker_node.access.rules.grants import Grants, parse_grant
+from broker_node.access.rules.principal import Principal
 from tests.access.model import DOLLAR, MATCHED, PATTERNS
 from tests.support import nats_server
 from tests.support.nats_server import NatsServer

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from mq9.access.nats_config import read
-from mq9.access.nats_users import convert
-from mq9.access.policy import Policy
+from broker_node.access.rules.nats_config import read
+from broker_node.access.rules.nats_users import convert
+from broker_node.access.rules.policy import Policy
 from mq9.errors import RequestError
 from tests.conftest import MakeServer
 from tests.support import nats_server

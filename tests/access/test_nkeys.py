@@ -14,9 +14,9 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 import mq9
-from mq9.access.identities import Identities, new_api_key
-from mq9.access.passwords import hash_password
-from mq9.access.principal import Credentials
+from broker_node.access.rules.identities import Identities, new_api_key
+from broker_node.access.rules.passwords import hash_password
+from broker_node.access.rules.principal import Credentials
 from mq9.client.transport.credentials import signed_fields
 from mq9.errors import Mq9Error
 from mq9.nats.seeds import encoded

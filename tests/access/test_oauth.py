@@ -23,10 +23,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from broker_node.access.oauth import TokenVerifier
+from broker_node.access.rules.identities import Identities, UnknownKey
+from broker_node.access.rules.principal import Credentials, Identity, Principal
 from broker_node.clients import connect
 from broker_node.clients.parser import Parser
-from mq9.access.identities import Identities, UnknownKey
-from mq9.access.principal import Credentials, Identity, Principal
 from mq9.common.config.limits import (
     ACCESS_TOKEN_CHARS_MAX,
     ACCESS_TOKEN_SKEW_S,

@@ -7,11 +7,11 @@ import urllib.request
 from pathlib import Path
 from typing import Any, Final
 
+from broker_node.access.rules.identities import new_api_key
 from broker_node.installed import FOLDERS
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import pack_u64
 from broker_node.storage.records import pack_message, unpack_message
-from mq9.access.identities import new_api_key
 from mq9.testing.clock import ManualClock
 from tests.conftest import MakeServer
 from tests.mailbox.archiving_broker import ArchivingBroker

@@ -7,10 +7,10 @@ from queue import SimpleQueue
 
 import pytest
 
-from mq9.access import passwords
-from mq9.access.identities import Identities
-from mq9.access.passwords import PasswordCheck, PasswordVerifier, hash_password
-from mq9.access.principal import Credentials, Identity, Principal
+from broker_node.access.rules import passwords
+from broker_node.access.rules.identities import Identities
+from broker_node.access.rules.passwords import PasswordCheck, PasswordVerifier, hash_password
+from broker_node.access.rules.principal import Credentials, Identity, Principal
 from mq9.common.config.limits import (
     PASSWORD_CHARS_MAX,
     PASSWORD_CHECKS_MAX,

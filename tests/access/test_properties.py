@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mq9.access.grants import Decision, Grants, parse_grant
-from mq9.access.principal import Principal
+from broker_node.access.rules.grants import Decision, Grants, parse_grant
+from broker_node.access.rules.principal import Principal
 from mq9.errors import RequestError
 from tests.access.model import MATCHED, NETWORKS, PATTERNS, SUBJECTS, Client, Line, Sent, Subscriber
 

@@ -7,12 +7,12 @@ from math import inf
 
 import pytest
 
+from broker_node.access.rules.identities import new_api_key
+from broker_node.access.rules.principal import Principal
+from broker_node.access.rules.quotas import Quota, Quotas
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import account_key
 from broker_node.storage.memory_store import MemoryBudget, MemoryStore
-from mq9.access.identities import new_api_key
-from mq9.access.principal import Principal
-from mq9.access.quotas import Quota, Quotas
 from mq9.errors import RequestError
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.access.replies import error_code

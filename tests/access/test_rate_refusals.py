@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import mq9
-from mq9.access.principal import Identity, Principal
+from broker_node.access.rules.principal import Identity, Principal
 from mq9.testing.broker import InProcessBroker
 
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from broker_node.access.rules.principal import Identity, Principal
 from broker_node.base.scans import Scan, ScanQueue
 from broker_node.clients.input_scheduler import InputScheduler
 from broker_node.clients.websocket import WebSocketConnection
@@ -19,7 +20,6 @@ from broker_node.registry.worker import Worker
 from broker_node.storage.archive import Block
 from broker_node.storage.downloads import Downloads
 from broker_node.storage.memory_store import MemoryStore
-from mq9.access.principal import Identity, Principal
 from mq9.common.base.shares import Shares, has_capacity
 from mq9.common.config.limits import SCAN_ROWS, SLICE_S, WAITERS_PER_CONNECTION_MAX
 from mq9.errors import Mq9Error, NotLoaded

@@ -11,7 +11,7 @@ import pytest
 from jwt.algorithms import ECAlgorithm
 
 from broker_node.access.key_servers import KeyServers
-from mq9.access.policy import Policy
+from broker_node.access.rules.policy import Policy
 from mq9.access.public_keys import keys_of_did, source_of
 from mq9.cards.signatures import Binding, sign
 from mq9.common.config.limits import SIGNER_KEYS_WAIT_S, SIGNER_KEYS_WAITING_MAX

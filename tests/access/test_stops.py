@@ -8,11 +8,11 @@ import urllib.request
 import pytest
 
 from broker_node.access.control import Need
+from broker_node.access.rules.grants import OPERATIONS
+from broker_node.access.rules.identities import new_api_key
+from broker_node.access.rules.policy import OPERATOR
+from broker_node.access.rules.principal import Author
 from broker_node.access.stops import Activity
-from mq9.access.grants import OPERATIONS
-from mq9.access.identities import new_api_key
-from mq9.access.policy import OPERATOR
-from mq9.access.principal import Author
 from mq9.protocol.address import HIDDEN
 from mq9.testing.work import ITERATION_CALLS_MAX, WorkCounter
 from tests.support.later import BrokersWithUsers, open_scene

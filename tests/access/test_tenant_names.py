@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pamqp.commands import Queue
 
-from mq9.access.policy import Policy
-from mq9.access.quotas import size_for_line
+from broker_node.access.rules.policy import Policy
+from broker_node.access.rules.quotas import size_for_line
 from mq9.access.tenants import RESERVED, Names, first_word, tenant_with_mail_of
 from mq9.errors import Mq9Error
 from mq9.protocol.agent_names import address_of, dead_letter_address, hashed_address

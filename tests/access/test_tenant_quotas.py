@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from mq9.access.principal import Principal
+from broker_node.access.rules.principal import Principal
 from mq9.common.config.features import CLUSTER_QUOTAS
 from tests.access.tenant_clients import call, register
 from tests.cluster.in_process_cluster import InProcessCluster

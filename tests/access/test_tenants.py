@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from broker_node.access.rules.grants import parse_grant
+from broker_node.access.rules.principal import Author
 from broker_node.commands.visibility import may_find
-from mq9.access.grants import parse_grant
-from mq9.access.principal import Author
 from mq9.errors import Mq9Error
 from mq9.protocol.agent_names import hashed_address
 from mq9.testing.broker import header_block

@@ -5,10 +5,10 @@ from __future__ import annotations
 import jwt
 import pytest
 
+from broker_node.access.rules.policy import Policy
+from broker_node.access.rules.principal import UNKNOWN_GROUPS
 from broker_node.access.token_claims import subject_of
 from mq9.access.lines import read_line
-from mq9.access.policy import Policy
-from mq9.access.principal import UNKNOWN_GROUPS
 from mq9.common.config.settings import Settings
 from mq9.errors import Mq9Error
 

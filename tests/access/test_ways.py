@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from mq9.access.principal import Identity, Principal
+from broker_node.access.rules.principal import Identity, Principal
 from mq9.protocol import broker_headers
 from mq9.testing.broker import InProcessBroker
 from tests.access.ways import (

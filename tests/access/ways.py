@@ -12,9 +12,9 @@ from uuid import uuid4
 
 import pytest
 
+from broker_node.access.rules.principal import Identity, Principal
 from broker_node.features.federation.federation import Federation
 from broker_node.protocols.jetstream.streams.config import timestamp
-from mq9.access.principal import Identity, Principal
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.features.federation import linked_sites
 from tests.protocols.jetstream.clients import JsClient

@@ -15,9 +15,9 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Final
 
+from meta_service.api.client import Access, MetaClient
+from meta_service.api.shards import shards_in
 from mq9.errors import Mq9Error
-from mq9.meta.client import Access, MetaClient
-from mq9.meta.shards import shards_in
 from tests.aged.load import Load
 from tests.aged.seaweed import Seaweed
 from tests.aged.waiting import PATIENCE_S, wait_for

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from mq9.access.passwords import hash_password
+from broker_node.access.rules.passwords import hash_password
 from tests.broker.conftest import Host
 from tests.broker.hosted import Hosted
 from tests.conftest import MakeServer

@@ -7,10 +7,10 @@ import logging
 import pytest
 
 from broker_node.access.control import AccessControl
+from broker_node.access.rules.policy import OPERATOR
 from broker_node.clients.authenticator import Authenticator
 from broker_node.clients.connect import ConnectOptions
 from meta_service.settings import resolve as resolve_meta
-from mq9.access.policy import OPERATOR
 from mq9.common.config.settings import Settings, resolve
 from mq9.errors import Mq9Error
 from mq9.testing.clock import ManualClock, ManualLoop

@@ -11,9 +11,9 @@ import nats.errors
 import pytest
 
 from broker_node.access.control import AccessControl
+from broker_node.access.rules.policy import ANONYMOUS, OPERATOR
 from broker_node.clients.authenticator import Authenticator, ErrorSchedule
 from broker_node.clients.connect import ConnectOptions
-from mq9.access.policy import ANONYMOUS, OPERATOR
 from mq9.common.base.shares import network_of
 from mq9.common.config.limits import AUTH_ERROR_NETWORKS_MAX
 from mq9.common.config.settings import Settings

@@ -10,10 +10,10 @@ from hashlib import sha256
 
 import pytest
 
+from broker_node.cli.diagnosis.monitor_login import authorization
+from broker_node.cli.diagnosis.top import MonitorSession
 from broker_node.monitor.http import PAGES
 from mq9.access.tenants import grants_of
-from mq9.cli.diagnosis.monitor_login import authorization
-from mq9.cli.diagnosis.top import MonitorSession
 from tests.support.console import checked_command
 
 KEYS = {name: f"mq9_{name[0] * 16}_{name[0] * 64}" for name in ("acme", "boss", "clerk")}

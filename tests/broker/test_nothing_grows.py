@@ -9,8 +9,8 @@ from typing import Any, Final
 
 import pytest
 
+from broker_node.access.rules.principal import Principal
 from broker_node.storage.interface import Table
-from mq9.access.principal import Principal
 from mq9.common.process.garbage import Collector
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.support.census import HIDDEN, census, leaks

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from broker_node.access.rules.policy import ANONYMOUS
 from broker_node.base.holdings import Scope
 from broker_node.commands.feeds import FeedFetch
 from broker_node.dispatch.port import MailboxReader, Port, Sent
@@ -18,7 +19,6 @@ from broker_node.mailbox.state.fetch_request import ALL_TIERS
 from broker_node.protocols.jetstream.api.retained import Read, read_page, retain
 from broker_node.pubsub.publisher import PublishOptions
 from broker_node.pubsub.sublist import Subscription
-from mq9.access.policy import ANONYMOUS
 from mq9.errors import Forbidden, Mq9Error
 from mq9.nats.frames import Publish
 from mq9.testing.broker import header_block

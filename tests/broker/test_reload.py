@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from websockets.asyncio.client import connect
 
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
 from mq9.common.process.event_loop import new_event_loop
 from tests.broker.conftest import Host
 from tests.broker.hosted import HOST, TIMEOUT_S, Hosted

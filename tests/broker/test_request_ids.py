@@ -10,11 +10,11 @@ from typing import Any, Final
 
 import pytest
 
+from broker_node.access.rules.principal import Identity, Principal
 from broker_node.commands.request import Effect, Repeat
 from broker_node.commands.tenants import Tenant
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.memory_store import MemoryStore
-from mq9.access.principal import Identity, Principal
 from mq9.common.config.features import RECORDED_REPLIES
 from mq9.common.config.limits import DEDUP_WINDOW_S_DEFAULT
 from mq9.errors import error

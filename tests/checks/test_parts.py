@@ -152,7 +152,7 @@ def test_constraints_pin_a_permitted_version_of_each_package() -> None:
 def test_types_of_a_part_leave_out_the_others() -> None:
     core = modules_of(CORE)
     assert {"broker_node/installed.py", "meta_service/__main__.py", "mq9/errors.py"} <= set(core)
-    assert [path for path in core if "peer_pb2." in path] == ["mq9/v1/peer_pb2.pyi"]
+    assert [path for path in core if "peer_pb2." in path] == ["meta_service/api/v1/peer_pb2.pyi"]
     assert not [path for path in core if path.startswith(("mq9/integrations/", "mq9/client/"))]
 
 

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from broker_node.maintenance.cluster_files import load, lock_owner
-from mq9.meta.client import Access, MetaClient
-from mq9.v1 import meta_pb2 as meta
+from meta_service.api.client import Access, MetaClient
+from meta_service.api.v1 import meta_pb2 as meta
 from tests.cli.conftest import COMMAND, Cli, Result, environment
 from tests.meta.cluster import register_linked, until
 from tests.support.ports import prepare_cluster

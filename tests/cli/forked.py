@@ -21,16 +21,14 @@ PROCESSES = multiprocessing.get_context("forkserver")
 LATE_MODULES = (
     "mq9.client.client",
     "mq9.client.data.keys",
-    "mq9.access.policy",
+    "broker_node.access.rules.policy",
     "mq9.cards.download",
     "mq9.cli.agents.agent_load",
     "mq9.cli.mailboxes.message_import",
     "anyio._backends._asyncio",
     "encodings.idna",
 )
-PROCESSES.set_forkserver_preload(
-    [__name__, *(f"mq9.cli.{module}" for module in MODULES.values()), *LATE_MODULES]
-)
+PROCESSES.set_forkserver_preload([__name__, *MODULES.values(), *LATE_MODULES])
 STREAMS = ("stdin", "stdout", "stderr")
 # Each start polls the other commands. If two threads read one exit code, the second one gets 255.
 _POLLING = threading.Lock()

@@ -15,7 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 import mq9
-from mq9.access.passwords import hash_password
+from broker_node.access.rules.passwords import hash_password
 from tests.cli.conftest import COMMAND, Cli, environment
 from tests.support.process import Process
 

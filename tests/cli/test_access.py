@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import mq9
+from broker_node.cli.security.access import change_document
 from mq9.cli.common.command import Session
-from mq9.cli.security.access import change_document
 from tests.cli.conftest import Cli
 from tests.support.server import ServerProcess
 

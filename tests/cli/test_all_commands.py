@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 import pytest
 
-from mq9.cli.clusters.cluster_session import ClusterSession
+from broker_node.cli.clusters.cluster_session import ClusterSession
 from mq9.cli.common.connection import Contexts, connection_values
 from mq9.cli.root import app
 from scripts.docs_tables import leaves

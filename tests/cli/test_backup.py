@@ -14,11 +14,11 @@ from urllib.request import urlopen
 import pytest
 
 import mq9
+from broker_node.access.rules.passwords import hash_password
+from broker_node.cli.clusters.cluster_status import meta_leader
 from broker_node.cluster.membership.server_data import note_access_file, users_of
 from broker_node.storage.directory import read_reserve
 from meta_service.disk import Disk
-from mq9.access.passwords import hash_password
-from mq9.cli.clusters.cluster_status import meta_leader
 from mq9.common.files.access_notes import RESTORED_FILE
 from mq9.common.files.backups import MANIFEST
 from mq9.testing.broker import InProcessBroker

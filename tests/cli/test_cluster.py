@@ -18,16 +18,16 @@ import nats
 import pytest
 
 import mq9
+from broker_node.cli.clusters.cluster import app, without_detach
+from broker_node.cli.clusters.cluster_status import ClusterStatus
+from broker_node.cli.diagnosis.top import MonitorSession
 from broker_node.maintenance.cluster_files import load, prepare
-from mq9.cli.clusters.cluster import app, without_detach
-from mq9.cli.clusters.cluster_status import ClusterStatus
+from meta_service.api.client import MetaClient
+from meta_service.api.summary import summary
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.cli.common import exits
-from mq9.cli.diagnosis.top import MonitorSession
 from mq9.common.config.features import FEATURE_LEVEL, SHARDS
 from mq9.errors import Mq9Error
-from mq9.meta.client import MetaClient
-from mq9.meta.summary import summary
-from mq9.v1 import meta_pb2 as meta
 from tests.cli.cluster_up import SLOTS, Up, end, register, start
 from tests.cli.conftest import COMMAND, Cli, environment
 from tests.meta.cluster import until

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from broker_node.cli.clusters.cluster_drain import MOVES_OFF, PATIENCE_S, Drain, wait_for_end
 from meta_service import rules
-from mq9.cli.clusters.cluster_drain import MOVES_OFF, PATIENCE_S, Drain, wait_for_end
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.errors import UnavailableError, error
-from mq9.v1 import meta_pb2 as meta
 from tests.cluster.pods import Pods, cluster_of
 
 pytestmark = pytest.mark.anyio

@@ -20,15 +20,15 @@ import nats
 import pytest
 
 import mq9
+from broker_node.cli.clusters.local_cluster import meta_client
+from broker_node.cli.servers import directory_kinds
 from broker_node.cluster.membership import server_data
 from broker_node.cluster.membership.first_broker import set_users
 from broker_node.installed import FOLDERS
 from broker_node.maintenance import cluster_files
 from broker_node.storage.interface import Table
-from mq9.cli.clusters.local_cluster import meta_client
-from mq9.cli.servers import directory_kinds
+from meta_service.api.client import MetaClient
 from mq9.errors import Mq9Error
-from mq9.meta.client import MetaClient
 from tests.cli.conftest import COMMAND, Cli, environment
 from tests.cli.sample_data import (
     PASSWORD,

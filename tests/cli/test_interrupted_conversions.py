@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from broker_node.cli.servers import directory_kinds
 from broker_node.cluster.membership.disk_identity import join
 from broker_node.cluster.membership.server_data import MERGING_FOLDER
 from broker_node.maintenance import cluster_files
 from broker_node.storage.lmdb_store import LmdbStore
-from mq9.cli.servers import directory_kinds
 from mq9.errors import Mq9Error
 from mq9.lmdb_format.lmdb_file import DATA_FILE
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import mq9
-from mq9.cli.security.policy_examples import read_examples
+from broker_node.cli.security.policy_examples import read_examples
 from mq9.client.transport.credentials import read_password, read_token
 from mq9.common.config.limits import SECRET_FILE_BYTES_MAX, TEXT_FILE_BYTES_MAX
 from mq9.common.files.text_files import read_beginning

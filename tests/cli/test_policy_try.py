@@ -10,9 +10,9 @@ import anyio
 import pytest
 
 import mq9
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
+from broker_node.cli.security.policy_examples import read_examples
 from mq9.access.tenants import grants_of
-from mq9.cli.security.policy_examples import read_examples
 from tests.cli.conftest import Cli
 from tests.conftest import MakeServer
 from tests.policy.samples import BANKING, CARD, EXAMPLES, HARMLESS, IBAN

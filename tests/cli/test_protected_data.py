@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from broker_node.access.rules.identities import new_api_key
 from broker_node.cluster.membership.protection import check_start, keep_copy, users_for_cluster
 from broker_node.cluster.membership.server_data import note_access_file
-from mq9.access.identities import new_api_key
 from mq9.cli.common import exits
 from mq9.common.config.settings import Settings, resolve
 from mq9.common.files.access_notes import LAST_FILE, PATH_FILE, RESTORED_FILE

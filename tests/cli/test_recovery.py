@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import mq9
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
 from mq9.access.tenants import grants_of
 from mq9.cli.common import exits
 from mq9.testing.server import MemoryServer

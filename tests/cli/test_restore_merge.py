@@ -15,9 +15,9 @@ import nats
 import pytest
 
 import mq9
+from broker_node.access.rules.passwords import hash_password
 from broker_node.installed import FOLDERS
 from broker_node.maintenance.cluster_files import load
-from mq9.access.passwords import hash_password
 from mq9.common.files.backups import MANIFEST, PARTIAL_FILE, STATUS
 from mq9.common.net import s3
 from tests.cli.conftest import COMMAND, Cli, environment

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from mq9.cli.clusters.cluster_session import change_slot, read_slot, slot_version
-from mq9.cli.clusters.cluster_transfer import transfer_shard
+from broker_node.cli.clusters.cluster_session import change_slot, read_slot, slot_version
+from broker_node.cli.clusters.cluster_transfer import transfer_shard
+from meta_service.api.client import MetaClient
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.errors import Mq9Error
-from mq9.meta.client import MetaClient
-from mq9.v1 import meta_pb2 as meta
 from tests.meta.cluster import DEADLINE_S, STORE, MetaCluster, bootstrapped
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from mq9.cli.clusters.local_cluster import ProcessPlan, SupervisedProcess
+from broker_node.cli.clusters.local_cluster import ProcessPlan, SupervisedProcess
 from tests.meta.cluster import DEADLINE_S, until
 from tests.support.process import open_pidfd
 
@@ -140,7 +140,7 @@ async def test_process_that_stops_in_time_is_not_killed(
 
 SUPERVISOR = """
 import asyncio, os, pathlib, sys
-from mq9.cli.clusters.local_cluster import ProcessPlan, SupervisedProcess
+from broker_node.cli.clusters.local_cluster import ProcessPlan, SupervisedProcess
 
 async def main():
     directory, program = sys.argv[1:]

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import mq9
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
 from mq9.access.tenants import grants_of
 from mq9.cli.tasks.task_values import signal_value
 from mq9.client.data.keys import new_key

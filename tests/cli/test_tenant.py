@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 import mq9
+from broker_node.cli.security.tenant import begin_removal
 from broker_node.installed import FOLDERS
 from mq9.access.tenants import GROUP_PREFIX, grants_of
 from mq9.cli.protocols.jetstream import call_api
-from mq9.cli.security.tenant import begin_removal
 from tests.cli.conftest import COMMAND, Cli
 from tests.support.extensions import needs
 from tests.support.server import ServerProcess

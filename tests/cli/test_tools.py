@@ -123,7 +123,9 @@ HEAVY = {
     "aiohttp",
     "uvloop",
     "numpy",
-    "broker_node",
+    "broker_node.base",
+    "broker_node.access",
+    "grpc",
     "mq9.client.client",
     "mq9.access",
 }

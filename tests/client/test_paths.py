@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import mq9
-from mq9.cli.clusters.cluster_session import ClusterSession
+from broker_node.cli.clusters.cluster_session import ClusterSession
 from mq9.cli.common.other_ports import endpoints
 from mq9.client.transport.direct import OPEN_AFTER, Direct
 from sdk.conformance import path_server

@@ -18,7 +18,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final
 
-from mq9.cli.clusters.cluster_session import change_cluster
+from broker_node.cli.clusters.cluster_session import change_cluster
 from mq9.common.files.text_files import read_text
 from tests.cluster.processes import Cluster
 from tests.support.process import START_TIMEOUT_S, Process, StartError

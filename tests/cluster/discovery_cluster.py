@@ -22,10 +22,10 @@ from broker_node.registry.registry import Registry, RegistryHost
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import slot_of, slot_range
+from meta_service.api.v1.peer_pb2 import PeerBatch
 from mq9.common.config.features import FEATURE_LEVEL
 from mq9.errors import Mq9Error
 from mq9.testing.clock import ManualClock
-from mq9.v1.peer_pb2 import PeerBatch
 from tests.cluster.memory_links import MemoryLink, MemoryNetwork
 from tests.registry.broker import TIMEOUT_S, CallbackLoop, RegistryBroker, WordModel, lmdb_opener
 

@@ -22,8 +22,8 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.errors import Mq9Error
-from mq9.v1 import meta_pb2 as meta
 from tests.chaos.connection import ClientConnection
 from tests.cluster.load import pause
 from tests.cluster.processes import DEFAULT_TIMES, Cluster

@@ -10,9 +10,9 @@ from __future__ import annotations
 import sys
 
 from meta_service import rules
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as raft
 from meta_service.sessions import Leases, Sessions
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as raft
 from tests.cluster import simulation
 from tests.cluster.simulated_broker import LEASE_S, Broker
 from tests.cluster.simulation import HEARTBEAT_S, NODES, SESSION_S, Simulation

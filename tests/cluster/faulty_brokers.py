@@ -34,8 +34,8 @@ from broker_node.cluster.replication.replicator import Replicator
 from broker_node.mailbox.state.delivery import Delivery
 from broker_node.mailbox.state.group import Group
 from broker_node.mailbox.writing.transfers import Transfers
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.settings import resolve
-from mq9.v1 import meta_pb2 as meta
 
 CRASH_AT_ARRIVAL: Final = "crash-at-arrival"
 

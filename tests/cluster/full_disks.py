@@ -20,9 +20,9 @@ from broker_node.mailbox.disk_space import HERE, DiskSpace
 from broker_node.storage.interface import Batch, Store, StoreStat, Table
 from broker_node.storage.layout import slot_range
 from broker_node.storage.memory_store import MemoryStore
+from meta_service.api.v1 import peer_pb2 as peer
 from mq9.common.config.limits import DISK_ALLOWANCE_FRACTION, DISK_HARD_FLOOR_FRACTION
 from mq9.errors import error
-from mq9.v1 import peer_pb2 as peer
 from tests.cluster import simulation
 from tests.cluster.simulated_broker import Broker, InvariantError, Link
 from tests.cluster.simulation import ALL, NODES, Simulation

@@ -20,13 +20,13 @@ from broker_node.partitions.partition import Partition
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.layout import slot_of
 from broker_node.storage.memory_store import MemoryStore
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1.peer_pb2 import PeerBatch
 from mq9.common.config.features import FEATURE_LEVEL
 from mq9.common.config.settings import Settings
 from mq9.errors import StorageError
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from mq9.testing.clock import ManualClock, ManualLoop
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1.peer_pb2 import PeerBatch
 from tests.cluster.memory_links import MemoryLink, MemoryLinks, MemoryNetwork
 from tests.support.idle import IDLE
 

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9.access.principal import Identity, Principal
+from broker_node.access.rules.principal import Identity, Principal
 from mq9.testing.broker import InProcessClient
 from tests.cluster.in_process_cluster import InProcessCluster
 

@@ -22,13 +22,13 @@ from broker_node.cluster.membership import hand_overs
 from broker_node.cluster.membership.hand_overs import HandOvers
 from broker_node.cluster.membership.plan_notices import PlanNotices
 from meta_service import rules
+from meta_service.api.shard_plan import Target
+from meta_service.api.shards import shard_of
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.balancer import Balancer
 from meta_service.duties import INTERVAL_S_MAX, Planner
 from meta_service.sessions import Leases
 from meta_service.state import RULES
-from mq9.meta.shard_plan import Target
-from mq9.meta.shards import shard_of
-from mq9.v1 import meta_pb2 as meta
 from tests.cluster import simulation
 from tests.cluster.full_disks import RESERVE_BYTES, FullDiskSimulation
 from tests.cluster.simulated_broker import Broker, InvariantError

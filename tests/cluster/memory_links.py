@@ -22,8 +22,8 @@ from collections.abc import Callable, Iterable
 from google.protobuf.message import Message
 from msgspec import Struct, msgpack
 
+from meta_service.api.v1.peer_pb2 import PeerBatch
 from mq9.common.config.limits import PEER_QUEUE_BYTES_MAX
-from mq9.v1.peer_pb2 import PeerBatch
 
 
 class MemoryLink:

@@ -21,10 +21,10 @@ from functools import partial
 from pathlib import Path
 
 from broker_node.cluster.membership.known_addresses import KnownAddresses
+from meta_service.api.nodes import Attempt, LeaderSearch, MetaNodes
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.limits import LOOKUP_FRESH_S
 from mq9.common.net.address_book import AddressBook, OnResult, Route, host_of
-from mq9.meta.nodes import Attempt, LeaderSearch, MetaNodes
-from mq9.v1 import meta_pb2 as meta
 from tests.cluster import simulation
 from tests.cluster.failovers import FailoverSimulation
 from tests.cluster.simulated_broker import Broker, InvariantError

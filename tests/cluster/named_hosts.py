@@ -16,9 +16,9 @@ import threading
 from pathlib import Path
 from typing import Final, Self
 
+from meta_service.api.client import Access, MetaClient
+from meta_service.api.nodes import MetaNodes
 from mq9.common.net.address_book import AddressBook, OnResult
-from mq9.meta.client import Access, MetaClient
-from mq9.meta.nodes import MetaNodes
 from tests.cluster.namespaces import Network
 from tests.cluster.processes import PEER_PORT, Cluster
 

@@ -27,10 +27,10 @@ from broker_node.cluster.membership.lost_links import LostLinks
 from broker_node.cluster.membership.peer_status import PeerStatuses
 from broker_node.cluster.replication.replicator import TICK_S
 from meta_service import rules
+from meta_service.api.data_brokers import data_brokers
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import peer_pb2 as peer
 from meta_service.duties import INTERVAL_S_MAX
-from mq9.meta.data_brokers import data_brokers
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import peer_pb2 as peer
 from tests.cluster import simulation
 from tests.cluster.failovers import FailoverSimulation
 from tests.cluster.jobs import JobSimulation

@@ -8,16 +8,16 @@ from typing import Any
 
 from broker_node.cluster.membership.readiness import Readiness
 from meta_service import rules
+from meta_service.api.shards import shards_in
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.change import Change, Refused, View
 from meta_service.controller import plan
 from meta_service.shapes import reshapes
 from meta_service.state import RULES
 from meta_service.targets import PlanCache
 from mq9.common.config.features import FEATURE_LEVEL
-from mq9.meta.shards import shards_in
 from mq9.testing.clock import ManualClock
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 from tests.meta.planned import with_versions
 
 SLOTS = 16

@@ -27,13 +27,13 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from broker_node.storage.layout import slot_of
+from meta_service.api.client import MetaClient
+from meta_service.api.placement import places_of
+from meta_service.api.shard_plan import follows_plan, plan_shards
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.settings import FIELDS
 from mq9.common.net.certificates import cluster_tls
 from mq9.errors import Mq9Error
-from mq9.meta.client import MetaClient
-from mq9.meta.placement import places_of
-from mq9.meta.shard_plan import follows_plan, plan_shards
-from mq9.v1 import meta_pb2 as meta
 from tests.cluster.namespaces import Network
 from tests.meta.cluster import MetaCluster, Place, until
 from tests.support.certificates import LOCAL, Authority, SecretVolume

@@ -17,7 +17,7 @@ import pytest
 
 from broker_node.cluster.membership import hand_overs
 from meta_service import rules
-from mq9.v1 import meta_pb2 as meta
+from meta_service.api.v1 import meta_pb2 as meta
 from tests.cluster import simulation
 from tests.cluster.jobs import JOBS_S, JobSimulation
 from tests.cluster.simulated_broker import InvariantError

@@ -15,11 +15,11 @@ from typing import Any
 
 from broker_node.cluster.replication.stored_view import load_view
 from meta_service import learning, rules
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as raft
+from meta_service.api.versions import contains, known_view
 from meta_service.change import Change
 from meta_service.change import View as MetaView
-from mq9.meta.versions import contains, known_view
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as raft
 from tests.cluster import simulation
 from tests.cluster.simulated_broker import Broker, InvariantError
 from tests.cluster.simulation import NODES, SESSION_S, Simulation

@@ -22,9 +22,9 @@ from nats import errors
 from nats.aio.client import Client
 
 import mq9
+from meta_service.api.client import Access, MetaClient
 from mq9.common.net.certificates import Files, cluster_tls
 from mq9.errors import Mq9Error
-from mq9.meta.client import Access, MetaClient
 from tests.cluster.applications import DEADLINE_S
 from tests.cluster.production import ProductionDeployment, new_nkey, new_secret
 from tests.meta.cluster import until

@@ -21,9 +21,9 @@ from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.layout import message_key, pack_u64, unpack_u64
 from broker_node.storage.records import verified_payload, with_checksum
 from meta_service import elections, reshaping, rules
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.errors import Mq9Error, StorageError
 from mq9.testing.clock import ManualClock
-from mq9.v1 import meta_pb2 as meta
 
 if TYPE_CHECKING:
     from tests.cluster.simulation import Simulation

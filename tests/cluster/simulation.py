@@ -38,12 +38,12 @@ from broker_node.storage.layout import pack_u64, slot_range, unpack_u64
 from broker_node.storage.memory_store import MemoryStore
 from broker_node.storage.records import verified_payload
 from meta_service import rules
+from meta_service.api.shards import shard_of
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as raft
 from meta_service.change import Change, Refused, check, holders
 from meta_service.change import View as MetaView
 from mq9.common.config.features import FEATURE_LEVEL
-from mq9.meta.shards import shard_of
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as raft
 from tests.cluster.simulated_broker import LEASE_S, Broker, InvariantError, Link, Partition
 
 SHARDS = 3  # at the start

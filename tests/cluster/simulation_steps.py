@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from meta_service import rules
-from mq9.v1 import meta_pb2 as meta
+from meta_service.api.v1 import meta_pb2 as meta
 from tests.cluster import simulation
 
 Mutant = Callable[[pytest.MonkeyPatch], None]

@@ -11,8 +11,8 @@ from broker_node.cluster.replication.replicator import TICK_S, Replicator
 from broker_node.cluster.replication.shard_commit import ShardCommit
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.memory_store import MemoryStore
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.testing.clock import ManualClock, ManualLoop
-from mq9.v1 import meta_pb2 as meta
 
 SLOT: Final = 1
 

@@ -14,9 +14,9 @@ from collections.abc import Callable
 from google.protobuf.message import Message
 
 from meta_service import rules
-from mq9.meta.shards import shard_of
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import peer_pb2 as peer
+from meta_service.api.shards import shard_of
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import peer_pb2 as peer
 from tests.cluster import simulation
 from tests.cluster.simulated_broker import InvariantError, Link
 from tests.cluster.simulation import NODES, Simulation

@@ -13,10 +13,10 @@ from broker_node.cluster.replication.leader import Leader
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store, Table
 from broker_node.storage.memory_store import MemoryStore
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import peer_pb2 as peer
 from mq9.errors import Mq9Error
 from mq9.testing.clock import ManualClock, ManualLoop
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import peer_pb2 as peer
 
 SLOT = 7
 KEYS = [SLOT.to_bytes(2) + bytes(6) + number.to_bytes(9) for number in range(100)]

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import mq9
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
 from tests.cluster.cluster_server import ClusterServer
 from tests.cluster.processes import Cluster
 from tests.meta.cluster import until

@@ -16,10 +16,10 @@ from broker_node.cluster.membership import heartbeats
 from broker_node.cluster.membership.broker_session import BrokerSession
 from broker_node.mailbox.reports.lag_reporter import LagReporter
 from broker_node.storage.memory_store import MemoryStore
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.base.clock import SystemClock
 from mq9.common.config.settings import Settings
 from mq9.errors import Mq9Error
-from mq9.v1 import meta_pb2 as meta
 from tests.meta.cluster import MetaCluster, until
 from tests.support.certificates import Authority
 from tests.support.real_time import block_for

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from mq9.v1 import meta_pb2 as meta
+from meta_service.api.v1 import meta_pb2 as meta
 from tests.cluster import faults
 from tests.cluster.load import pause
 from tests.cluster.processes import Cluster

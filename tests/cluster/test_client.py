@@ -10,8 +10,8 @@ import pytest
 
 import mq9
 from broker_node.storage.layout import slot_of
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.client.consumers.consumer import ConsumeOptions
-from mq9.v1 import meta_pb2 as meta
 from tests.client.proxy import Proxy
 from tests.cluster.processes import Cluster
 from tests.meta.cluster import until

@@ -11,9 +11,9 @@ from anyio.lowlevel import checkpoint
 from broker_node.cluster.membership.broker_session import BrokerSession
 from broker_node.mailbox.reports.lag_reporter import LagReporter
 from broker_node.storage.memory_store import MemoryStore
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.settings import Settings
 from mq9.testing.clock import ManualClock
-from mq9.v1 import meta_pb2 as meta
 
 pytestmark = pytest.mark.anyio
 

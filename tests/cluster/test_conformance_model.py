@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import rule, run_state_machine_as_test
 
 from broker_node.storage.layout import slot_of
-from mq9.v1 import meta_pb2 as meta
+from meta_service.api.v1 import meta_pb2 as meta
 from tests.cluster.processes import Cluster
 from tests.mailbox.mailbox_machine import GROUPS, IDS, MODES, TAGS, MailboxMachine
 from tests.meta.cluster import until

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 import mq9
+from broker_node.access.rules.passwords import hash_password
 from broker_node.maintenance.cluster_files import load
 from broker_node.storage.directory import LOCK_FILE
 from broker_node.storage.layout import slot_of
-from mq9.access.passwords import hash_password
 from tests.cli.cluster_up import SLOTS, Up, end, start
 from tests.cluster.processes import DEFAULT_TIMES
 from tests.meta.cluster import until

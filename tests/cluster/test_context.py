@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import pytest
 
-from mq9.access.principal import Identity, Principal
+from broker_node.access.rules.principal import Identity, Principal
 from mq9.common.config.features import CONTEXT
 from mq9.common.config.limits import FORWARD_WAIT_S
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block

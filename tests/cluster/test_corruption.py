@@ -17,9 +17,9 @@ from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.layout import sequence_key, slot_of, slot_range
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.records import verified_payload
+from meta_service.api.shards import shard_of
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.errors import Mq9Error, StorageError
-from mq9.meta.shards import shard_of
-from mq9.v1 import meta_pb2 as meta
 from tests.cluster.in_process_cluster import InProcessCluster, StubLeader
 from tests.cluster.processes import Cluster
 from tests.cluster.replicas import wait_until_equal

@@ -12,10 +12,10 @@ from broker_node.cluster.membership.lost_links import OPEN_TICKS, LostLinks
 from broker_node.cluster.membership.peer_status import PeerStatuses
 from broker_node.mailbox.reports.lag_reporter import LagReporter
 from broker_node.storage.memory_store import MemoryStore
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1.peer_pb2 import Standing
 from mq9.common.config.settings import Settings
 from mq9.testing.clock import ManualClock
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1.peer_pb2 import Standing
 
 THREE = ["abc"]  # the replicas of each shard
 SEVEN = ["abc", "cde", "efg"]

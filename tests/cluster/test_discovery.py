@@ -12,10 +12,10 @@ import pytest
 
 from broker_node.registry.clients import MailboxOwner
 from broker_node.storage.interface import Batch, Table
+from meta_service.api.v1 import peer_pb2 as wire
 from mq9.common.config.features import OWNER_BATCHES
 from mq9.errors import Mq9Error, NotFound, RequestError
 from mq9.protocol.address import hash_token
-from mq9.v1 import peer_pb2 as wire
 from tests.cluster.discovery_cluster import SLOTS, DiscoveryCluster
 from tests.cluster.memory_links import MemoryLink
 

@@ -15,7 +15,7 @@ from broker_node.cluster.discovery.responder import DiscoveryResponder, Reply
 from broker_node.registry.agents import SELECTION_KEPT_MIN
 from broker_node.registry.clients import Registrant
 from broker_node.registry.visibility import PUBLIC, Patterns, Rule, Visibility
-from mq9.v1 import peer_pb2 as wire
+from meta_service.api.v1 import peer_pb2 as wire
 from tests.cluster.discovery_cluster import SLOTS, DiscoveryCluster
 from tests.registry.broker import RegistryBroker, WordModel, memory_opener
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 import mq9
+from meta_service.api.channels import ConnectTimeout
 from mq9.common.config.limits import META_CONNECT_S_MAX, META_CONNECT_S_MIN
-from mq9.meta.channels import ConnectTimeout
 from tests.cluster.processes import Cluster
 from tests.cluster.relays import HOST, Relays
 from tests.support.ports import free_ports

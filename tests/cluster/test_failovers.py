@@ -8,10 +8,10 @@ import pytest
 
 from broker_node.cluster.replication.promises import PROMISE_S
 from meta_service import rules
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as raft
 from meta_service.elections import COMPARE_WAIT_MS
 from mq9.common.config.limits import CLOCK_RATES
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as raft
 from tests.cluster import failovers
 from tests.cluster.failovers import FailoverSimulation
 from tests.cluster.simulated_broker import InvariantError

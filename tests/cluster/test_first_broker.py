@@ -31,10 +31,10 @@ from broker_node.cluster.membership.first_broker import (
 )
 from broker_node.storage.interface import Table
 from broker_node.storage.lmdb_store import LmdbStore
+from meta_service.api.client import MetaClient
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.settings import Settings, resolve
 from mq9.errors import Mq9Error
-from mq9.meta.client import MetaClient
-from mq9.v1 import meta_pb2 as meta
 from tests.cluster.server_data import rows_in_directory, serve
 from tests.meta.cluster import MetaCluster, bootstrapped, until
 from tests.support.ports import free_ports

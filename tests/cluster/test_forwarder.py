@@ -7,11 +7,11 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
+from broker_node.access.rules.policy import OPERATOR
 from broker_node.base.holdings import Scope
 from broker_node.cluster.replication.shard_commit import outcome_unknown
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.commit import GroupCommit, complete
-from mq9.access.policy import OPERATOR
 from mq9.common.config.limits import FORWARD_WAIT_S, FORWARD_WAITING_MAX
 from mq9.nats.frames import Publish
 from mq9.testing.broker import InProcessBroker, header_block

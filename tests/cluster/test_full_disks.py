@@ -15,7 +15,7 @@ from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.snapshot import SnapshotKind, SnapshotTransfer
 from broker_node.mailbox.disk_space import DiskSpace
 from broker_node.storage.interface import StoreStat
-from mq9.v1 import peer_pb2 as peer
+from meta_service.api.v1 import peer_pb2 as peer
 from tests.cluster import full_disks
 from tests.cluster.full_disks import (
     MESSAGE_BYTES,

@@ -6,9 +6,9 @@ from contextlib import closing
 from typing import NamedTuple
 
 from broker_node.cluster.membership.peer_status import PeerStatuses
+from meta_service.api.v1 import peer_pb2 as peer
 from mq9.common.config.limits import RECLAIM_TICK_S
 from mq9.testing.clock import ManualClock
-from mq9.v1 import peer_pb2 as peer
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.cluster.in_process_steps import fetch
 

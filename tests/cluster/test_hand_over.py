@@ -10,8 +10,8 @@ import pytest
 from broker_node.cluster.membership.delays import FORGET_S, DelayedJobs
 from broker_node.mailbox.reading.hand_over import LEASE_S_MAX
 from broker_node.storage.interface import Table
+from meta_service.api.jobs import SPLIT, new_job
 from mq9.common.config.limits import HAND_OVER_WAIT_S_MAX
-from mq9.meta.jobs import SPLIT, new_job
 from mq9.testing.clock import ManualClock
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.cluster.in_process_steps import fetch, hand_over

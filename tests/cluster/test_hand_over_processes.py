@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from mq9.v1 import meta_pb2 as meta
+from meta_service.api.v1 import meta_pb2 as meta
 from tests.chaos.actors import Consumer
 from tests.cluster.load import Load
 from tests.cluster.processes import SLOTS, Cluster

@@ -17,9 +17,9 @@ from broker_node.cluster.membership.plan_notices import PlanNotices
 from broker_node.cluster.membership.rest import QUIET_TICKS_MIN, TICKS_PER_WORK
 from broker_node.cluster.replication.replicator import TICK_S
 from broker_node.storage.interface import Table
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.limits import LOOP_TICK_S
 from mq9.testing.clock import ManualClock, ManualLoop
-from mq9.v1 import meta_pb2 as meta
 from tests.cluster.unstarted_node import make_node
 
 pytestmark = pytest.mark.anyio

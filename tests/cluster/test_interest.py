@@ -23,10 +23,10 @@ from broker_node.cluster.pubsub.router import ClusterRouter
 from broker_node.installed import FullBroker
 from broker_node.pubsub.router import INVALID_SUBJECT, CoreRouter
 from broker_node.pubsub.sublist import Subscription
+from meta_service.api.v1 import peer_pb2 as wire
+from meta_service.api.v1.peer_pb2 import PeerBatch
 from mq9.common.config.settings import Settings
 from mq9.testing.clock import ManualClock, ManualLoop
-from mq9.v1 import peer_pb2 as wire
-from mq9.v1.peer_pb2 import PeerBatch
 from tests.broker.socketless import Wire
 from tests.cluster.memory_links import MemoryLink, MemoryLinks, MemoryNetwork
 from tests.fuzz.seeds import machine_test

@@ -11,10 +11,10 @@ from broker_node.cluster.pubsub.router import ClusterRouter
 from broker_node.cluster.transport.link import BrokerLink
 from broker_node.cluster.transport.peers import PeerLinks
 from broker_node.pubsub.sublist import Subscription
+from meta_service.api.v1.peer_pb2 import PeerBatch, PeerHello
 from mq9.common.base.clock import SystemClock
 from mq9.common.config import limits
 from mq9.common.config.settings import Settings
-from mq9.v1.peer_pb2 import PeerBatch, PeerHello
 from tests.meta.cluster import until
 
 pytestmark = pytest.mark.anyio

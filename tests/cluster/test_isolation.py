@@ -19,9 +19,9 @@ from broker_node.cluster.membership.isolation import PATIENCE_LEASES, IsolationD
 from broker_node.cluster.membership.peer_status import PeerStatuses
 from broker_node.mailbox.reports.lag_reporter import LagReporter
 from broker_node.storage.memory_store import MemoryStore
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.settings import Settings
 from mq9.testing.clock import ManualClock
-from mq9.v1 import meta_pb2 as meta
 from tests.cluster.load import pause
 from tests.cluster.namespaces import Network, unavailable
 from tests.cluster.processes import DEFAULT_TIMES, Cluster

@@ -11,7 +11,7 @@ import pytest
 import mq9
 from broker_node.mailbox.reading.hand_over import SHARD_DELIVERIES_MAX
 from broker_node.storage.layout import slot_of
-from mq9.meta.shards import shard_of
+from meta_service.api.shards import shard_of
 from tests.cluster.processes import Cluster, cluster_command
 from tests.meta.cluster import until
 

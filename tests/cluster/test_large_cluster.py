@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 import mq9
-from mq9.v1 import meta_pb2 as meta
+from meta_service.api.v1 import meta_pb2 as meta
 from tests.cluster.load import pause
 from tests.cluster.processes import Cluster
 from tests.meta.cluster import until

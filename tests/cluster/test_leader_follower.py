@@ -19,9 +19,9 @@ from broker_node.cluster.replication.snapshot import SnapshotTransfer
 from broker_node.storage.interface import TABLE_COUNT, Batch, Table
 from broker_node.storage.layout import FORMAT_KEY, sequence_key
 from broker_node.storage.records import with_checksum
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import peer_pb2 as peer
 from mq9.errors import Mq9Error, StorageError
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import peer_pb2 as peer
 from tests.cluster.stub_host import INCARNATIONS, KEYS, SLOT, StubHost, StubLink, message_keys
 
 SHARD = range(SLOT, SLOT + 1)

@@ -22,8 +22,8 @@ from nats.aio.msg import Msg
 import mq9
 from broker_node.installed import FOLDERS
 from broker_node.storage.layout import slot_of
+from meta_service.api.summary import balancing_transfers
 from mq9.common.config.limits import FORWARD_WAITING_MAX, FORWARDS_MAX
-from mq9.meta.summary import balancing_transfers
 from mq9.nats.frames import Publish
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.cluster.processes import SETTLE_S, Cluster

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from broker_node.cluster.membership.lost_links import OPEN_TICKS, REOPEN_TICKS, LostLinks
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.limits import RECONNECT_S
-from mq9.v1 import meta_pb2 as meta
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.cluster.in_process_steps import fetch, hand_over
 

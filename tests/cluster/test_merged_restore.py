@@ -28,14 +28,14 @@ from broker_node.storage.layout import (
 )
 from broker_node.storage.memory_store import MemoryStore
 from broker_node.storage.records import verified_payload, with_checksum
+from meta_service.api.shards import origin_of
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.change import View
 from meta_service.disk import Disk
 from meta_service.journal import LmdbJournal
 from meta_service.stored_state import read_state
-from mq9.meta.shards import origin_of
 from mq9.testing.broker import InProcessBroker
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 from tests.cluster.exchanging_mailboxes import Exchange
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.cluster.server_data import merged, rows

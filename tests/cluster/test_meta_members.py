@@ -10,12 +10,12 @@ import pytest
 from broker_node.cluster.membership.broker_session import BrokerSession
 from broker_node.mailbox.reports.lag_reporter import LagReporter
 from broker_node.storage.memory_store import MemoryStore
+from meta_service.api.client import Access, MetaClient
+from meta_service.api.nodes import MEMBERS_FILE, MetaNodes
 from mq9.common.base.clock import SystemClock
 from mq9.common.config.settings import Settings
 from mq9.common.net.address_book import AddressBook
 from mq9.errors import UnavailableError
-from mq9.meta.client import Access, MetaClient
-from mq9.meta.nodes import MEMBERS_FILE, MetaNodes
 from tests.meta.cluster import MetaCluster, Place, until
 from tests.support.certificates import Authority
 from tests.support.ports import free_ports

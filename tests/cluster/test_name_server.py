@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 import mq9
+from meta_service.api.nodes import MEMBERS_FILE
 from mq9.common.net.address_book import ADDRESSES_FILE
-from mq9.meta.nodes import MEMBERS_FILE
 from tests.cluster.named_hosts import (
     BROKERS,
     DOMAIN,

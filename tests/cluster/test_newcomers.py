@@ -12,8 +12,8 @@ import pytest
 from broker_node.cluster.replication import promises
 from broker_node.cluster.replication.promises import PROMISE_S
 from meta_service import rules
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.cuts import Cuts
-from mq9.v1 import meta_pb2 as meta
 from tests.cluster import newcomers
 from tests.cluster.newcomers import NO_MISTAKE, NewcomerSimulation
 from tests.cluster.simulated_broker import InvariantError

@@ -12,8 +12,8 @@ from broker_node.cluster.membership.offset_reporter import OffsetReporter
 from broker_node.mailbox.model import GroupRow
 from broker_node.storage.layout import group_key, pack_u64, slot_of
 from broker_node.storage.records import with_checksum
-from mq9.meta.client import MetaClient
-from mq9.v1 import meta_pb2
+from meta_service.api.client import MetaClient
+from meta_service.api.v1 import meta_pb2
 from tests.cluster.processes import Cluster
 from tests.meta.cluster import STORE, MetaCluster, bootstrapped, until
 from tests.support.raw import RawClient

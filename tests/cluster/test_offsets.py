@@ -11,9 +11,9 @@ import aiohttp
 import pytest
 
 import mq9
+from broker_node.access.rules.identities import new_api_key
 from broker_node.cluster.membership.first_broker import set_users
-from mq9.access.identities import new_api_key
-from mq9.meta.offsets import GroupOffsets, MailboxNames, lookups, with_names
+from meta_service.api.offsets import GroupOffsets, MailboxNames, lookups, with_names
 from tests.access.gateway_keys import DOCUMENT, KEYS
 from tests.cluster.processes import Cluster, cluster_command
 from tests.meta.cluster import until

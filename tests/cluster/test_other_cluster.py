@@ -9,9 +9,9 @@ from broker_node.cluster.membership.view_check import ViewCheck
 from broker_node.cluster.replication.stored_view import StoredView, load_view
 from broker_node.storage.interface import Batch
 from broker_node.storage.memory_store import MemoryStore
+from meta_service.api.client import MetaClient
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.errors import Mq9Error
-from mq9.meta.client import MetaClient
-from mq9.v1 import meta_pb2 as meta
 
 pytestmark = pytest.mark.anyio
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from broker_node.cluster.membership.peer_waits import PING_S, PeerWaits
+from meta_service.api.v1.peer_pb2 import Ping
 from mq9.common.config.limits import BUSY_DELAY_S
 from mq9.testing.clock import ManualClock
-from mq9.v1.peer_pb2 import Ping
 
 
 class Pinged:

@@ -16,12 +16,12 @@ from anyio.lowlevel import checkpoint
 from broker_node.cluster.routing.envelopes import ROW_BYTES, Forward, read_forwards
 from broker_node.cluster.transport.link import BrokerLink, LinkLimits
 from broker_node.cluster.transport.peers import PATH, PeerLinks
+from meta_service.api.v1.peer_pb2 import Append, ClientGone, CoreMessage, PeerBatch, PeerHello
 from mq9.common.base.clock import SystemClock
 from mq9.common.config import limits
 from mq9.common.config.settings import Settings
 from mq9.common.process.event_loop import new_event_loop
 from mq9.errors import Mq9Error
-from mq9.v1.peer_pb2 import Append, ClientGone, CoreMessage, PeerBatch, PeerHello
 from tests.meta.cluster import until
 from tests.support.certificates import Authority
 from tests.support.resets import ResettingProxy

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.features import FEATURE_LEVEL
-from mq9.v1 import meta_pb2 as meta
 from tests.cluster.single_replicator import SLOT, SingleReplicator
 
 

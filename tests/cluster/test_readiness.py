@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from meta_service import rules
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.limits import OUT_OF_SYNC_READY_S
-from mq9.v1 import meta_pb2 as meta
 from tests.cluster.pods import SLOTS, Pods, cluster_of
 
 

@@ -7,9 +7,9 @@ import pytest
 from broker_node.base.callbacks import ignore_result
 from broker_node.storage.interface import Table
 from broker_node.storage.records import with_checksum
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.limits import COMMIT_OPS_MAX
 from mq9.errors import Mq9Error, StorageError
-from mq9.v1 import meta_pb2 as meta
 from tests.cluster.single_replicator import SLOT, SingleReplicator
 
 KEY = SLOT.to_bytes(2) + bytes(15)

@@ -15,8 +15,8 @@ from broker_node.cluster.replication.follower import Follower
 from broker_node.cluster.replication.split_or_merge import SplitOrMerge
 from broker_node.storage.interface import Batch, Table
 from meta_service import reshaping
-from mq9.meta.shards import shard_of
-from mq9.v1 import meta_pb2 as meta
+from meta_service.api.shards import shard_of
+from meta_service.api.v1 import meta_pb2 as meta
 from tests.cluster import simulation
 from tests.cluster.simulated_broker import InvariantError
 from tests.cluster.storage_faults import StorageFaultSimulation

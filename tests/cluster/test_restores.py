@@ -21,10 +21,10 @@ from broker_node.cluster.replication.stored_view import (
 )
 from broker_node.storage.interface import Batch, Table
 from meta_service import learning, rules
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.versions import contains
 from meta_service.change import View
 from mq9.common.config.limits import META_RUNS_MAX
-from mq9.meta.versions import contains
-from mq9.v1 import meta_pb2 as meta
 from tests.cluster import restores
 from tests.cluster.restores import RestoreSimulation
 from tests.cluster.simulated_broker import InvariantError

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from broker_node.cluster.membership.first_broker import set_users
-from mq9.v1 import meta_pb2 as meta
+from meta_service.api.v1 import meta_pb2 as meta
 from tests.cli.cluster_up import end, start
 from tests.cluster.mailbox_per_slot import SLOTS, check_texts, send
 from tests.cluster.processes import Cluster, cluster_command

@@ -12,8 +12,8 @@ from typing import Final
 
 import pytest
 
-from mq9.cli.clusters.cluster_session import ClusterSession
-from mq9.cli.clusters.cluster_status import ClusterStatus
+from broker_node.cli.clusters.cluster_session import ClusterSession
+from broker_node.cli.clusters.cluster_status import ClusterStatus
 from mq9.common.config.features import FEATURE_LEVEL
 from tests.cluster import faults
 from tests.cluster.load import Load

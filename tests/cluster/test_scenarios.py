@@ -27,9 +27,9 @@ from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.shard_log import ShardLog
 from broker_node.storage.interface import Table
 from broker_node.storage.records import with_checksum
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import peer_pb2 as peer
 from mq9.errors import Mq9Error
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import peer_pb2 as peer
 from tests.cluster.stub_host import (
     INCARNATIONS,
     KEYS,

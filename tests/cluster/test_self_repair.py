@@ -17,12 +17,12 @@ from broker_node.storage.journal import JOURNAL_FILE
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.records import with_checksum
 from broker_node.storage.repair import corrupt_folders
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.limits import CHECKED_BYTES_MAX, DAMAGED_FOLDERS_MAX
 from mq9.common.config.settings import Settings
 from mq9.errors import StorageError, error
 from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
 from mq9.lmdb_format.pages import PageReader
-from mq9.v1 import meta_pb2 as meta
 from tests.cluster.processes import Cluster
 from tests.cluster.replicas import wait_until_equal
 from tests.storage.corruption import flip_text, overwrite

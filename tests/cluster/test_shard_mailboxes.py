@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from broker_node.access.rules.principal import Principal
 from broker_node.mailbox.reading.hand_over import PATIENCE_S
 from broker_node.partitions.partition import Partition
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import shard_range
-from mq9.access.principal import Principal
 from mq9.testing.broker import InProcessClient, header_block
 from mq9.testing.work import WorkCounter
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster

@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 
+from broker_node.cli.clusters.cluster_status import ClusterStatus
 from broker_node.cluster.membership.shortages import Shortages
 from broker_node.cluster.replication.replicator import TICK_S
 from broker_node.installed import FOLDERS
-from mq9.cli.clusters.cluster_status import ClusterStatus
+from meta_service.api.summary import summary
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.limits import FORWARD_RETRY_S, SHORTAGE_WAIT_S
 from mq9.errors import Mq9Error
-from mq9.meta.summary import summary
-from mq9.v1 import meta_pb2 as meta
 from tests.cluster.broker_processes import BrokerProcesses, in_thread, nodes
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.cluster.in_process_steps import reply_to

@@ -22,8 +22,8 @@ from broker_node.cluster.replication.snapshot import SnapshotKind, SnapshotTrans
 from broker_node.cluster.replication.snapshot_sender import SnapshotSender
 from broker_node.cluster.view import PeerLink
 from meta_service import rules
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import peer_pb2 as peer
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import peer_pb2 as peer
 from tests.cluster import simulation
 from tests.cluster.simulated_broker import Broker, InvariantError
 from tests.cluster.simulation_steps import Mutant, finish_move, move

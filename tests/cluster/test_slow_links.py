@@ -15,7 +15,7 @@ from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import message_key, pack_u64, slot_range
 from broker_node.storage.records import MailboxState, pack_state, with_checksum
 from meta_service import rules
-from mq9.v1 import meta_pb2 as meta
+from meta_service.api.v1 import meta_pb2 as meta
 from tests.cluster import slow_links
 from tests.cluster.simulated_broker import InvariantError
 from tests.cluster.simulation import ALL, small_limits

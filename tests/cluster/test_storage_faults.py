@@ -17,8 +17,8 @@ from broker_node.cluster.replication.replica import Replica
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import slot_range
 from meta_service import elections, rules
+from meta_service.api.v1 import peer_pb2 as peer
 from meta_service.change import Change, start_epoch
-from mq9.v1 import peer_pb2 as peer
 from tests.cluster import storage_faults
 from tests.cluster.simulated_broker import InvariantError
 from tests.cluster.simulation import NODES, SESSION_S

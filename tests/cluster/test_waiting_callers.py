@@ -15,7 +15,7 @@ import pytest
 
 import mq9
 from broker_node.storage.layout import slot_of
-from mq9.meta.summary import balancing_transfers
+from meta_service.api.summary import balancing_transfers
 from tests.cluster.processes import SETTLE_S, Cluster
 from tests.conftest import MakeServer
 from tests.meta.cluster import until

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from broker_node.access.rules.principal import NO_ACTOR
 from broker_node.cluster.membership.broker_session import BrokerSession
 from broker_node.cluster.membership.first_broker import check_view
 from broker_node.cluster.membership.isolation import IsolationDetector
@@ -17,13 +18,12 @@ from broker_node.cluster.routing.audit_relay import ADD, AuditRelay
 from broker_node.mailbox.audit_log import AuditEvent
 from broker_node.mailbox.reports.lag_reporter import LagReporter
 from broker_node.storage.memory_store import MemoryStore
-from mq9.access.principal import NO_ACTOR
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.features import WITHOUT_STORAGE
 from mq9.common.config.limits import AUDIT_EVENTS_RELAYED_MAX
 from mq9.common.config.settings import Settings, resolve
 from mq9.errors import Mq9Error, UnavailableError
 from mq9.testing.clock import ManualClock
-from mq9.v1 import meta_pb2 as meta
 from tests.cluster.audit_events import events
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
 from tests.mailbox.audit_events import DAY_S

@@ -15,14 +15,14 @@ import pytest
 from websockets.asyncio.client import connect
 
 import mq9
+from broker_node.cli.clusters.cluster_status import ClusterStatus
 from broker_node.installed import FOLDERS
 from broker_node.process.server import Server
+from meta_service.api.summary import summary
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.access import operator_key
-from mq9.cli.clusters.cluster_status import ClusterStatus
 from mq9.common.base.clock import SystemClock
 from mq9.common.config.settings import Settings
-from mq9.meta.summary import summary
-from mq9.v1 import meta_pb2 as meta
 from tests.cluster.audit_events import read_log
 from tests.cluster.monitor_pages import metrics, page
 from tests.cluster.processes import Cluster, SecureCluster

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 
 import pytest
 
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
 from tests.broker.console_tasks import BOX, boss, see, submit, take, update
 from tests.broker.console_tasks import DOCUMENT as USERS
 from tests.cli.conftest import Cli

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from mq9.access.passwords import hash_password
+from broker_node.access.rules.passwords import hash_password
 from tests.broker.console_tasks import BOX, boss, see, submit, tab, take, update
 from tests.broker.console_tasks import DOCUMENT as USERS
 from tests.conftest import MakeServer

@@ -16,8 +16,8 @@ import pytest
 import yaml
 
 from broker_node.access.oauth import TokenVerifier
+from broker_node.cli.servers import workers
 from meta_service import settings as meta_settings
-from mq9.cli.servers import workers
 from mq9.common.config import settings as broker_settings
 from mq9.errors import Mq9Error, error
 from mq9.testing.clock import ManualClock

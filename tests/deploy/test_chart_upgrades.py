@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.settings import MetaSettings, parse_nodes
 from meta_service.settings import resolve as resolve_meta
-from mq9.v1 import meta_pb2 as meta
 from tests.deploy.composition import program_path
 from tests.deploy.kube import upgraded
 from tests.deploy.rendering import (

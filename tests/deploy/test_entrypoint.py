@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from mq9.cli.servers.container_token import is_for_own_server
-from mq9.cli.servers.container_volumes import Volumes
+from broker_node.cli.servers.container_token import is_for_own_server
+from broker_node.cli.servers.container_volumes import Volumes
 from mq9.common.files.backups import PARTIAL_FILE
 from mq9.errors import RequestError
 from tests.deploy.composition import ENTRYPOINT, ROOT, image_environment, program_path

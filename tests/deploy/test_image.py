@@ -18,8 +18,8 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from broker_node.cli.servers.container_volumes import IMAGE_VALUES, VARIABLES
 from meta_service.settings import FIELDS as META_FIELDS
-from mq9.cli.servers.container_volumes import IMAGE_VALUES, VARIABLES
 from mq9.client.transport.environment import with_environment
 from mq9.client.transport.servers import server_list
 from mq9.common.config.settings import FIELDS, env, resolve

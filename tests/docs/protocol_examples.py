@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mq9.access.policy import LOCAL_OPERATOR, OPERATOR
-from mq9.access.principal import Identity, Principal
+from broker_node.access.rules.policy import LOCAL_OPERATOR, OPERATOR
+from broker_node.access.rules.principal import Identity, Principal
 from mq9.testing.broker import InProcessBroker, InProcessClient
 
 PAGES = sorted((Path(__file__).parents[2] / "docs" / "protocol").glob("*.md"))

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from mq9.access.passwords import hash_password
+from broker_node.access.rules.passwords import hash_password
 from sdk.conformance.document_programs import source
 from tests.examples.programs import EXAMPLES, TIMEOUT_S, user_environment
 from tests.support.browser import Browser

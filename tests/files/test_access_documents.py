@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from mq9.access.policy import Policy, describe_change
-from mq9.access.principal import Principal
+from broker_node.access.rules.policy import Policy, describe_change
+from broker_node.access.rules.principal import Principal
 from mq9.errors import RequestError
 from mq9.testing.broker import InProcessBroker
 

@@ -59,7 +59,7 @@ NO_CONSTANTS = {
     # Contains the delimiter of a file that the user of the command has chosen.
     "mq9.cli.common.labelled_requests._from_table",
     # Reads the arguments of the user's own command.
-    "mq9.cli.clusters.cluster.without_detach",
+    "broker_node.cli.clusters.cluster.without_detach",
     # A developer writes it into the environment of a test, to select names of bounds.
     "mq9.common.config.bounds.internal_bound",
     # These read the access document, which only an operator writes.
@@ -67,7 +67,7 @@ NO_CONSTANTS = {
     "mq9.access.lines.words_of",
     "mq9.access.lines._VALUES",
     "mq9.access.lines._has_open_bracket",
-    "mq9.access.signers._ends_signers",
+    "broker_node.access.rules.signers._ends_signers",
     "mq9.access.tenants.check_name",
 }
 

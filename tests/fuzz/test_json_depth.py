@@ -10,11 +10,11 @@ from random import Random
 
 import pytest
 
+from broker_node.access.rules import nkeys
 from broker_node.clients import connect
 from broker_node.commands.request import Scope
 from broker_node.installed import COMMANDS
 from broker_node.protocols.jetstream.api.calls import KINDS, parse
-from mq9.access import nkeys
 from mq9.common.config.limits import JSON_DEPTH_MAX
 from mq9.common.files.json_depth import shallow
 from mq9.nats.frames import ProtocolError

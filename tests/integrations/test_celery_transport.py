@@ -21,7 +21,7 @@ from kombu import Connection, Exchange, Queue
 from kombu.exceptions import ChannelError, OperationalError
 
 import mq9
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
 from mq9.client.transport.direct import OPEN_AFTER
 from mq9.integrations.celery.chords import TALLY_AFTER
 from mq9.integrations.celery.masks import without_secrets

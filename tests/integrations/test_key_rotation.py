@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 import mq9
+from broker_node.cli.security.key_usage import KeyScan
 from mq9.adapters import SessionLink
-from mq9.cli.security.key_usage import KeyScan
 from mq9.client.data.keys import Key, new_key
 from mq9.client.data.sealing import Sealer
 from tests.support.server import ServerProcess

@@ -8,8 +8,8 @@ from contextlib import closing
 
 import pytest
 
+from broker_node.access.rules.principal import Principal
 from broker_node.mailbox.disk_space import DiskReport
-from mq9.access.principal import Principal
 from mq9.common.config.limits import DISK_ALLOWANCE_FRACTION, DISK_FLOOR_FRACTION, RECLAIM_TICK_S
 from mq9.testing.broker import InProcessBroker
 from tests.support.shared_disk import SharedDisk

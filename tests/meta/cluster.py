@@ -24,12 +24,12 @@ from typing import Any, Self, TypeVar
 
 import grpc
 
+from meta_service.api.client import Access, MetaClient
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.settings import ENV_PREFIX, FIELDS
 from mq9.common.config.settings import flag
 from mq9.common.net.certificates import ClusterTls, Renewed
 from mq9.errors import Mq9Error
-from mq9.meta.client import Access, MetaClient
-from mq9.v1 import meta_pb2 as meta
 from tests.support.ports import free_ports
 from tests.support.process import Process
 from tests.support.real_time import pause_for

@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import TypeVar
 
 from meta_service import rules
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.change import Change, View, check
 from meta_service.disk import Disk
 from meta_service.journal import LmdbJournal
 from meta_service.snapshot import state_rows
 from meta_service.state import COMMAND_VERSION, State, StateUpdate
 from mq9.common.config.features import FEATURE_LEVEL
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 
 BROKERS = ("a", "b", "c", "d")
 

@@ -6,14 +6,14 @@ import random
 from collections import Counter
 from typing import Any
 
+from meta_service.api.shards import shard_of
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.balancer import QUIET_S_MAX, Balancer
 from meta_service.change import Change, Refused, View, check
 from meta_service.duties import Planner
 from meta_service.state import RULES
 from mq9.common.config.features import SHARDS
-from mq9.meta.shards import shard_of
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 
 
 def names(stop: int, start: int = 0) -> list[str]:

@@ -20,6 +20,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.contracts import Tuning
 from meta_service.disk import Disk
 from meta_service.engine import ClusterDefaults, Engine, EngineOptions, NotLeader, OutcomeUnknown
@@ -29,8 +31,6 @@ from meta_service.raft import REGULAR, RaftNode
 from meta_service.state import State, StateUpdate
 from meta_service.transport import Identity
 from mq9.errors import Mq9Error
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 
 SLOTS = 4
 TUNING = Tuning(log_entries_max=120, log_entries_kept=20)

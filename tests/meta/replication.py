@@ -18,10 +18,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.change import Change, Refused, RuleBroken, View, check
 from meta_service.state import RULES
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 
 MIN_IN_SYNC = 2
 NAMES = ("a", "b", "c", "d")

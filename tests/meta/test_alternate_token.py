@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from meta_service.api.client import Access, MetaClient
 from mq9.errors import Mq9Error
-from mq9.meta.client import Access, MetaClient
 from tests.meta.cluster import DEADLINE_S, MetaCluster
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]

@@ -15,13 +15,13 @@ from typing import Any, Self
 import grpc
 import pytest
 
-from mq9.cli.clusters.cluster_session import ClusterSession
-from mq9.cli.clusters.cluster_status import ClusterStatus
+from broker_node.cli.clusters.cluster_session import ClusterSession
+from broker_node.cli.clusters.cluster_status import ClusterStatus
+from meta_service.api.client import Access, MetaClient
+from meta_service.api.rpc import CHANNEL_OPTIONS
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.features import FEATURE_LEVEL, SHARDS
 from mq9.errors import Mq9Error
-from mq9.meta.client import Access, MetaClient
-from mq9.meta.rpc import CHANNEL_OPTIONS
-from mq9.v1 import meta_pb2 as meta
 from tests.broker.failed_start import failed_start
 from tests.meta.cluster import SHORT_TIMES, STORE, MetaCluster, bootstrapped, command, until
 from tests.meta.commands import register

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 
+from meta_service.api.shard_plan import ShardPlan
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.balancer import (
     HAND_OVER_S,
     QUIET_S,
@@ -13,8 +15,6 @@ from meta_service.balancer import (
     Balancer,
 )
 from meta_service.change import View
-from mq9.meta.shard_plan import ShardPlan
-from mq9.v1 import meta_pb2 as meta
 
 SLOTS = 60
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.cluster_time import REPORTS_S, ClusterTime
 from mq9.testing.clock import ManualClock
-from mq9.v1 import meta_pb2 as meta
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS

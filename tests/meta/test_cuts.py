@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.balancer import QUIET_S, Balancer
 from meta_service.change import View
 from meta_service.cuts import PATIENCE_S, Cuts
 from meta_service.duties import Planner
 from mq9.common.config.features import FEATURE_LEVEL
-from mq9.v1 import meta_pb2 as meta
 
 
 def three_brokers(leaders: str = "abc") -> View:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from meta_service import elections, rules
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.change import Change, Refused
 from meta_service.elections import COMPARE_ALONE_WAIT_MS, COMPARE_WAIT_MS
 from mq9.common.config.features import FEATURE_LEVEL
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 from tests.meta.commands import CommandedView, register
 
 DAY_MS = 86_400_000

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.balancer import Balancer
 from meta_service.change import View
 from meta_service.cluster_time import ClusterTime
@@ -18,7 +19,6 @@ from meta_service.settings import MetaSettings
 from mq9.common.config.features import FEATURE_LEVEL
 from mq9.errors import Mq9Error
 from mq9.testing.clock import ManualClock
-from mq9.v1 import meta_pb2 as meta
 from tests.meta.cluster import STORE, MetaCluster, bootstrapped
 
 pytestmark = pytest.mark.anyio

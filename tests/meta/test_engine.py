@@ -9,10 +9,10 @@ from typing import Any, Final
 
 import pytest
 
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.engine import Engine, NotLeader, OutcomeUnknown
 from mq9.errors import Mq9Error
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 from tests.meta.cluster import until
 from tests.meta.programs import commit, run_engines
 

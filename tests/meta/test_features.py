@@ -12,6 +12,9 @@ from pathlib import Path
 import pytest
 
 from meta_service import rules
+from meta_service.api.upgrade import upgrade_text
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.change import Refused
 from meta_service.disk import CONFIG, NODE, Disk, check_rows
 from meta_service.engine import ClusterDefaults, Engine, EngineOptions
@@ -21,9 +24,6 @@ from meta_service.transport import Identity
 from meta_service.upgrades import plan_raise
 from mq9.common.config.features import FEATURE_LEVEL, MARKED_DATA, RAISED_LEVELS
 from mq9.errors import Mq9Error
-from mq9.meta.upgrade import upgrade_text
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 from tests.meta.cluster import until
 from tests.meta.commands import CommandedView, StoredStateMachine, register
 from tests.meta.programs import QUIET, SLOTS, commit

@@ -9,6 +9,10 @@ import time
 import grpc
 import pytest
 
+from meta_service.api.client import MetaClient
+from meta_service.api.rpc import SERVICE
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.engine import Engine
 from meta_service.member_commands import MemberCommand
 from meta_service.members import Members
@@ -16,10 +20,6 @@ from meta_service.rounds import Rounds
 from meta_service.settings import Member
 from mq9.common.config.limits import META_IDLE_WRITE_S
 from mq9.errors import Mq9Error
-from mq9.meta.client import MetaClient
-from mq9.meta.rpc import SERVICE
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 from tests.meta.cluster import until
 from tests.meta.programs import QUIET, commit, run_engines
 

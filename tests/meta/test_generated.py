@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from mq9.meta.rpc import RPCS, SERVICE
-from mq9.v1 import meta_pb2 as meta
+from meta_service.api.rpc import RPCS, SERVICE
+from meta_service.api.v1 import meta_pb2 as meta
 from tests.support.server import ROOT
 
 
@@ -23,8 +23,8 @@ def test_the_generated_code_agrees_with_its_source(tmp_path: Path) -> None:
         check=True,
         env={**os.environ, "PYTHON": sys.executable},
     )
-    for made in sorted((tmp_path / "mq9" / "v1").iterdir()):
-        assert made.read_text() == (ROOT / "mq9" / "v1" / made.name).read_text(), (
+    for made in sorted((tmp_path / "meta_service/api/v1").iterdir()):
+        assert made.read_text() == (ROOT / "meta_service/api/v1" / made.name).read_text(), (
             f"run scripts/proto: {made.name} is old"
         )
 

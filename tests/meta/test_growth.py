@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from meta_service import rules
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.growth import next_step
 from meta_service.settings import MetaSettings
-from mq9.v1 import meta_pb2 as meta
 from tests.meta.cluster import MetaCluster, bootstrapped, register_linked, until
 from tests.meta.commands import CommandedView, register
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from meta_service.api.shard_plan import ShardPlan
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.balancer import Balancer
 from meta_service.duties import Planner
 from meta_service.health import DEBT_S_MAX, HOLD_S_MIN, REPAID_PER_S, Health
 from meta_service.standby import Standby
-from mq9.meta.shard_plan import ShardPlan
-from mq9.v1 import meta_pb2 as meta
 from tests.meta.test_cuts import plan_round, three_brokers
 
 STEP_S = 0.25

@@ -12,12 +12,12 @@ import lmdb
 import pytest
 
 from meta_service import integrity
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.disk import NODE, OFFSETS, SLOTS, Disk, check_rows
 from meta_service.integrity import DIGEST_KEY, TABLE_NAMES, Digest, Table, with_checksum
 from meta_service.repair import open_or_repair
 from meta_service.snapshot import Snapshots, checksum, state_rows
 from mq9.errors import Mq9Error
-from mq9.v1 import raft_pb2 as pb
 from tests.meta.faults import FILE_FAULTS, Files, copy_of, corrupt_file, put_back
 
 Rows = list[dict[bytes, bytes]]

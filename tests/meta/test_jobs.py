@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from mq9.cli.clusters.cluster_status import ClusterStatus
+from broker_node.cli.clusters.cluster_status import ClusterStatus
+from meta_service.api.jobs import COPY, DELETION, HAND_OVER, MOVE, SPLIT, new_job
+from meta_service.api.summary import summary
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.limits import JOB_STALLED_S
-from mq9.meta.jobs import COPY, DELETION, HAND_OVER, MOVE, SPLIT, new_job
-from mq9.meta.summary import summary
-from mq9.v1 import meta_pb2 as meta
 from tests.meta.planned import Planned
 
 

@@ -10,9 +10,9 @@ from typing import Any, cast
 
 import pytest
 
+from meta_service.api.client import MetaClient
 from mq9.common.net.certificates import Rejections
 from mq9.errors import UnavailableError
-from mq9.meta.client import MetaClient
 from tests.meta.cluster import MetaCluster, until
 
 pytestmark = pytest.mark.anyio

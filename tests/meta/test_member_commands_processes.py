@@ -13,13 +13,13 @@ from broker_node.cluster.membership.broker_session import BrokerSession
 from broker_node.mailbox.reports.lag_reporter import LagReporter
 from broker_node.maintenance.cluster_files import load as load_files
 from broker_node.storage.memory_store import MemoryStore
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.members_file import read_members
 from mq9.common.base.clock import SystemClock
 from mq9.common.config.features import FEATURE_LEVEL
 from mq9.common.config.settings import Settings
 from mq9.common.net.certificates import Files, cluster_tls
 from mq9.errors import Mq9Error
-from mq9.v1 import meta_pb2 as meta
 from tests.meta.cluster import STORE, Load, MetaCluster, Place, command, until
 from tests.support.certificates import Authority
 from tests.support.ports import free_ports

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.monitor import raftz
-from mq9.v1 import meta_pb2 as meta
 from tests.meta.cluster import STORE, MetaCluster, bootstrapped, ending, until
 
 pytestmark = pytest.mark.anyio

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from meta_service.api.channels import channel_target
+from meta_service.api.nodes import MEMBERS_FILE, Attempt, Destination, LeaderSearch, MetaNodes
 from mq9.common.net.address_book import AddressBook, Route
-from mq9.meta.channels import channel_target
-from mq9.meta.nodes import MEMBERS_FILE, Attempt, Destination, LeaderSearch, MetaNodes
 
 MEMBERS = ("m1:1", "m2:1", "m3:1")
 OURS = b"ours"

@@ -15,13 +15,13 @@ from typing import Any
 
 import pytest
 
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.comparison import Progress
 from meta_service.contracts import RaftBroken
 from meta_service.disk import Disk
 from meta_service.frames import Message
 from meta_service.raft import RaftNode
 from mq9.errors import Mq9Error
-from mq9.v1 import raft_pb2 as pb
 from tests.meta import fleet
 from tests.meta.faulty_fleet import VotesWithAnEmptyDisk
 from tests.meta.fleet import TUNING, History, SafetyError

@@ -6,12 +6,12 @@ import logging
 
 import pytest
 
+from broker_node.cli.clusters.cluster_drain import Drain
+from meta_service.api.missing_brokers import rebuild_text
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.controller import MOVES_PER_BROKER_MAX
-from mq9.cli.clusters.cluster_drain import Drain
 from mq9.common.config.features import FULL_BROKERS, HISTORY_CENSUS, REPLICA_REBUILDS
-from mq9.meta.missing_brokers import rebuild_text
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 from tests.meta.planned import Planned, names
 
 pytestmark = pytest.mark.slow

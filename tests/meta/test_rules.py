@@ -8,14 +8,14 @@ from collections import Counter
 import pytest
 
 from meta_service import rules
+from meta_service.api.placement import places_of, target
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.change import Change, Refused, RuleBroken, check
 from meta_service.controller import MOVES_PER_BROKER_MAX, plan
 from meta_service.state import RULES
 from meta_service.targets import PlanCache
 from mq9.common.config.features import FEATURE_LEVEL
-from mq9.meta.placement import places_of, target
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 from tests.fuzz.seeds import seeds
 from tests.meta.commands import BROKERS, CommandedView, random_command, register
 

@@ -8,11 +8,11 @@ from pathlib import Path
 import anyio
 import pytest
 
+from meta_service.api.client import MetaClient
 from meta_service.disk import Disk
 from meta_service.server import Server
 from meta_service.settings import MetaSettings
 from mq9.common.base.clock import SystemClock
-from mq9.meta.client import MetaClient
 
 pytestmark = pytest.mark.anyio
 

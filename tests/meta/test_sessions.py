@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.sessions import Leases, Sessions
-from mq9.v1 import meta_pb2 as meta
 
 LEASES = Leases()
 STEP_S = 0.02

@@ -7,12 +7,19 @@ from collections import Counter
 
 import pytest
 
+from meta_service.api.placement import (
+    Place,
+    leader_shares,
+    places_of,
+    replica_shares,
+    target,
+    zone_of,
+)
+from meta_service.api.shard_plan import SHARDS_PER_BROKER_MAX, TOLERANCE_MAX
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.balancer import CHOSEN_S
 from meta_service.change import View
 from mq9.common.config.features import SHARDS
-from mq9.meta.placement import Place, leader_shares, places_of, replica_shares, target, zone_of
-from mq9.meta.shard_plan import SHARDS_PER_BROKER_MAX, TOLERANCE_MAX
-from mq9.v1 import meta_pb2 as meta
 from tests.meta.planned import Planned, names
 
 

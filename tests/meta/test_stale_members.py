@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import aiohttp
 import pytest
 
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.comparison import Position
 from meta_service.members import Members
 from meta_service.members_file import write_members
@@ -19,7 +20,6 @@ from meta_service.succession import Successors
 from meta_service.token_check import TokenCheck
 from mq9.common.config.features import FEATURE_LEVEL
 from mq9.testing.clock import ManualClock
-from mq9.v1 import meta_pb2 as meta
 from tests.meta.cluster import STORE, MetaCluster, Place, bootstrapped, command, until
 from tests.support.ports import free_ports
 from tests.support.process import Process, StartError

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.frames import LENGTH
 from meta_service.offsets import floors
 from meta_service.snapshot import Snapshots, checksum
 from meta_service.state import COMMAND_VERSION
 from mq9.common.config import limits
 from mq9.errors import Mq9Error
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 from tests.fuzz.seeds import seeds
 from tests.meta.commands import BROKERS, StoredStateMachine, random_command, register
 

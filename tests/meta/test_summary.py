@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 
-from mq9.meta.summary import balancing_transfers, summary
-from mq9.v1 import meta_pb2 as meta
+from meta_service.api.summary import balancing_transfers, summary
+from meta_service.api.v1 import meta_pb2 as meta
 
 
 def brokers(**weights: int) -> list[meta.Broker]:

@@ -17,6 +17,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.frames import (
     LENGTH,
     NONCE_BYTES,
@@ -34,7 +35,6 @@ from meta_service.settings import Member, MetaSettings, alternate_secrets
 from meta_service.transport import Identity, NodeInfo
 from mq9.common.config import limits
 from mq9.common.net.certificates import Files, cluster_tls
-from mq9.v1 import raft_pb2 as pb
 from tests.meta.cluster import until
 from tests.meta.transports import Node, running
 from tests.support.certificates import Authority, Pair

@@ -5,9 +5,9 @@ from __future__ import annotations
 import anyio
 import pytest
 
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.state import StateUpdate
 from meta_service.watch_cache import WatchCache
-from mq9.v1 import meta_pb2 as meta
 
 CONFIG = meta.ClusterConfig(cluster_id=b"c", mod_rev=3)
 

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 from meta_service import rules
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.change import Refused
 from meta_service.controller import plan
 from meta_service.sessions import Leases, Sessions
 from meta_service.targets import PlanCache
 from mq9.common.config.features import FEATURE_LEVEL, WITHOUT_STORAGE
 from mq9.errors import Mq9Error
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import raft_pb2 as pb
 from tests.meta.cluster import SHORT_TIMES, MetaCluster, until
 from tests.meta.commands import CommandedView, register
 

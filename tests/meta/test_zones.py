@@ -6,10 +6,10 @@ import json
 
 import pytest
 
-from mq9.cli.clusters.cluster_status import ClusterStatus
-from mq9.meta.summary import summary
-from mq9.meta.zones import slots_needing_zones
-from mq9.v1 import meta_pb2 as meta
+from broker_node.cli.clusters.cluster_status import ClusterStatus
+from meta_service.api.summary import summary
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.zones import slots_needing_zones
 
 CONFIG = meta.ClusterConfig(slots=1, replication_factor=3, min_in_sync=2)
 

@@ -13,10 +13,10 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
+from broker_node.access.rules.identities import new_api_key
 from broker_node.storage.layout import slot_of
-from mq9.access.identities import new_api_key
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.errors import Mq9Error
-from mq9.v1 import meta_pb2 as meta
 from tests.cluster.load import pause
 from tests.cluster.namespaces import Network
 from tests.cluster.processes import DEFAULT_TIMES, Cluster

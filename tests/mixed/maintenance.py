@@ -14,11 +14,11 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 
+from broker_node.cli.clusters.cluster_session import change_cluster
+from meta_service.api.jobs import HAND_OVER
+from meta_service.api.shards import shard_of
 from meta_service.jobs import UPDATE_S
-from mq9.cli.clusters.cluster_session import change_cluster
 from mq9.errors import Mq9Error
-from mq9.meta.jobs import HAND_OVER
-from mq9.meta.shards import shard_of
 from tests.cluster.load import pause
 from tests.mixed.cluster import BROKERS, METAS, MixedCluster, Stuck, wait_until
 from tests.mixed.faults import (

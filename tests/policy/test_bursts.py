@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from mq9.access.principal import Identity, Principal
+from broker_node.access.rules.principal import Identity, Principal
 from mq9.testing.broker import header_block
 from tests.mailbox.audit_events import audited, events
 from tests.policy.samples import AWS_KEY, CARD, IBAN

@@ -12,14 +12,14 @@ from urllib.parse import urlencode
 
 import pytest
 
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
+from broker_node.policy.checks import Checks, summary
+from broker_node.policy.detectors import Detector
 from mq9.common.config.limits import (
     INJECTION_CHARS_MAX,
     POLICY_CANDIDATES_MAX,
     POLICY_SEARCH_BYTES_MAX,
 )
-from mq9.policy.checks import Checks, summary
-from mq9.policy.detectors import Detector
 from mq9.policy.texts import prose
 from tests.policy.samples import AWS_KEY, CARD, IBAN, PRIVATE_KEY
 

@@ -14,7 +14,7 @@ import pytest
 from aiohttp import web
 
 import mq9
-from mq9.cli.clusters.cluster_session import change_cluster
+from broker_node.cli.clusters.cluster_session import change_cluster
 from mq9.integrations.chat_guard import ChatGuard, log
 from mq9.integrations.chat_model import ChatModel
 from mq9.protocol.guard import GuardedMessage

@@ -13,6 +13,7 @@ import pytest
 
 from broker_node.access.outages import policy_outages
 from broker_node.cluster.node import _levels_of
+from broker_node.policy.checks import Checks
 from broker_node.protocols.jetstream.streams.config import timestamp
 from mq9.common.config.features import GUARDS
 from mq9.common.config.limits import (
@@ -22,7 +23,6 @@ from mq9.common.config.limits import (
     JUDGE_TASK_TTL_S,
 )
 from mq9.errors import Mq9Error
-from mq9.policy.checks import Checks
 from mq9.protocol.guard import PROBE_TEXT
 from mq9.testing.broker import header_block
 from tests.access.ways import TargetMailbox

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from mq9.access.policy import OPERATOR
+from broker_node.access.rules.policy import OPERATOR
 from mq9.testing.broker import header_block
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.task_mailboxes import Reply, payloads

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from mq9.access.policy import Policy
-from mq9.access.principal import Principal
+from broker_node.access.rules.policy import Policy
+from broker_node.access.rules.principal import Principal
 from mq9.errors import Mq9Error
 
 

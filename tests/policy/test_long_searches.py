@@ -18,9 +18,9 @@ import pytest
 import mq9
 from broker_node.access.search_process import SearchProcess
 from broker_node.access.searches import WORK_ON_LOOP
-from mq9.cli.clusters.cluster_session import change_cluster
+from broker_node.cli.clusters.cluster_session import change_cluster
+from broker_node.policy.checks import Checks, summary
 from mq9.errors import Forbidden
-from mq9.policy.checks import Checks, summary
 from mq9.policy.readers import Budget
 from mq9.policy.texts import is_json
 from mq9.testing.broker import header_block

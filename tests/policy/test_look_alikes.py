@@ -10,9 +10,9 @@ import random
 import pytest
 
 from bench import policy
-from mq9.policy.checks import Checks, summary
-from mq9.policy.detectors import Detector
-from mq9.policy.kinds import TEXT_KINDS
+from broker_node.policy.checks import Checks, summary
+from broker_node.policy.detectors import Detector
+from broker_node.policy.kinds import TEXT_KINDS
 from tests.policy.samples import CARD
 
 DETECTOR = Detector(frozenset(TEXT_KINDS))

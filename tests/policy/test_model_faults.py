@@ -16,7 +16,7 @@ from urllib.request import urlopen
 import pytest
 
 import mq9
-from mq9.cli.clusters.cluster_session import change_cluster
+from broker_node.cli.clusters.cluster_session import change_cluster
 from mq9.integrations.chat_guard import ChatGuard, log
 from mq9.integrations.chat_model import ChatModel
 from mq9.protocol.guard import GuardedMessage

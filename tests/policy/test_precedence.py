@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from broker_node.policy.checks import Action, Check, Checks
 from mq9.common.config.limits import POLICY_SEARCH_BYTES_MAX
 from mq9.common.config.peers import ClusterNames
-from mq9.policy.checks import Action, Check, Checks
 
 TEXT = b"My card is 4111 1111 1111 1111, my address anna@example.org"
 LONG = b" " * (POLICY_SEARCH_BYTES_MAX + 1)

@@ -8,12 +8,12 @@ import json
 import pytest
 
 from bench import policy_topics
+from broker_node.access.rules.policy import Policy, is_grant
 from broker_node.cluster.node import _levels_of
-from mq9.access.policy import Policy, is_grant
+from broker_node.policy.sentences import sentences_of
 from mq9.common.config.features import TOPICS
 from mq9.common.config.limits import MODEL_QUEUE_BYTES_MAX, SENTENCE_CHARS_MAX, TOPIC_SENTENCES_MAX
 from mq9.errors import Mq9Error
-from mq9.policy.sentences import sentences_of
 from mq9.testing.broker import header_block
 from tests.mailbox.mailbox_with_users import good
 from tests.policy.policy_mailboxes import PolicyMailboxes, desk  # noqa: F401  # a fixture

@@ -11,13 +11,13 @@ from contextlib import closing
 import pytest
 
 from broker_node.access.injection import pieces
+from broker_node.policy.checks import Checks
 from broker_node.registry.multilingual import LocalModel
 from mq9.common.config.limits import (
     INJECTION_CHARS_MAX,
     POLICY_CANDIDATES_MAX,
     POLICY_SEARCH_BYTES_MAX,
 )
-from mq9.policy.checks import Checks
 from mq9.policy.texts import prose_with_attachments
 from tests.policy.samples import ATTACK
 

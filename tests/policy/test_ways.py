@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import pytest
 
-from mq9.access.policy import OPERATOR
+from broker_node.access.rules.policy import OPERATOR
 from mq9.testing.broker import InProcessBroker, header_block
 from tests.access.ways import TargetMailbox, marks_of
 from tests.policy.samples import AWS_KEY, CARD, IBAN

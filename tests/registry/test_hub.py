@@ -17,8 +17,8 @@ import pytest
 from huggingface_hub import constants
 
 import mq9
+from broker_node.cli.servers.fetch_model import needs_model
 from broker_node.registry import hub
-from mq9.cli.servers.fetch_model import needs_model
 from tests.docs.readme import routing_program
 from tests.meta.cluster import until
 from tests.support.server import ServerProcess
@@ -167,7 +167,7 @@ async def test_readme_works_behind_a_silent_firewall(
     """Both the download of `make run` and that of the broker end with a warning."""
     model_hub.answers.clear()
     fetching = asyncio.create_task(
-        asyncio.to_thread(run_python, "-m", "mq9.cli.servers.fetch_model")
+        asyncio.to_thread(run_python, "-m", "broker_node.cli.servers.fetch_model")
     )
     server = await asyncio.to_thread(make_server().start)
     await asyncio.to_thread(routing_program().check, server)
@@ -221,7 +221,7 @@ def test_download_accepts_huge_timeouts(model_hub: Hub, monkeypatch: pytest.Monk
 
 @pytest.mark.slow
 def test_make_run_fetches_the_model_once(model_hub: Hub, tmp_path: Path) -> None:
-    fetch = ("-m", "mq9.cli.servers.fetch_model", "--port", "4333")
+    fetch = ("-m", "broker_node.cli.servers.fetch_model", "--port", "4333")
     assert "downloading the search model" in run_python(*fetch).stderr
     [model] = (tmp_path / "models").rglob("*.onnx")
     assert model.read_bytes() == model_hub.content

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from mq9.access.principal import NO_ACCOUNT
+from broker_node.access.rules.principal import NO_ACCOUNT
 from mq9.common.config.features import AGENT_WATCHES
 from mq9.common.config.limits import RECLAIM_TICK_S, WATCH_PAGE_BYTES, WATCH_PAGE_ITEMS
 from mq9.testing.broker import InProcessClient

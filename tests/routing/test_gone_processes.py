@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import mq9
-from mq9.cli.clusters.cluster_session import change_cluster
+from broker_node.cli.clusters.cluster_session import change_cluster
 from tests.cluster.processes import Cluster
 from tests.meta.cluster import until
 from tests.support.tenants import key_of, tenant_lines

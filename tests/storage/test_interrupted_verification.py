@@ -12,8 +12,8 @@ from broker_node.storage.directory import CRASH_FILE
 from broker_node.storage.interface import Table
 from broker_node.storage.records import with_checksum
 from broker_node.storage.repair import corrupt_folders
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.errors import StorageError, error
-from mq9.v1 import meta_pb2 as meta
 from tests.storage.conftest import OpenLmdb, batch_of
 
 pytestmark = pytest.mark.slow

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from mq9.access.passwords import hash_password
+from broker_node.access.rules.passwords import hash_password
 from tests.support import browser
 from tests.support.browser import Browser
 from tests.support.raw import RawClient

@@ -36,6 +36,9 @@ EVERYTHING: Final = Folder(CORE, affects=("tests", "sdk/conformance"))
 _MANUAL: Final = ("tests/docs", "tests/examples")
 _DOCUMENT: Final = Folder(DEPLOYMENT, affects=_MANUAL)
 _DEPLOYMENT: Final = Folder(DEPLOYMENT, affects=("tests/deploy",), word="tests.deploy")
+_COMMAND_LINE: Final = Folder(
+    CLIENT, affects=("tests/cli", "tests/deploy", *_MANUAL), word=r"\bcli\b"
+)
 # These tests try all protocols and features, and need not name them.
 _ALL_WAYS: Final = (
     "tests/access",
@@ -62,6 +65,7 @@ def _tests_of(part: str, *names: str) -> dict[str, Folder]:
 FOLDERS: Final[dict[str, Folder]] = {
     # The product
     "broker_node": EVERYTHING,
+    "broker_node/cli": _COMMAND_LINE,
     "broker_node/features/agent_protocols": _extension(
         "tests/features/agent_protocols", "tests/protocols/mqtt", word="a2a"
     ),
@@ -87,10 +91,11 @@ FOLDERS: Final[dict[str, Folder]] = {
         affects=("tests/meta", "tests/cluster", "tests/cli", "tests/deploy", *_MANUAL),
         word="cluster",
     ),
+    "meta_service/api": EVERYTHING,
     "models": Folder(CORE, affects=("tests/registry",), word="multilingual"),
     "mq9": EVERYTHING,
     "mq9/a2a": Folder(ADAPTERS, affects=("tests/integrations", *_MANUAL), word="a2a"),
-    "mq9/cli": Folder(CLIENT, affects=("tests/cli", "tests/deploy", *_MANUAL), word=r"\bcli\b"),
+    "mq9/cli": _COMMAND_LINE,
     "mq9/client": Folder(
         CLIENT,
         affects=("tests/client", "tests/cli", "tests/integrations", "sdk/conformance", *_MANUAL),

@@ -17,6 +17,7 @@ from types import MethodType
 from typing import Any, Final
 from weakref import ref
 
+from broker_node.access.rules.passwords import PasswordVerifier
 from broker_node.base.holdings import REGISTERED, Scope, holds, on_registered
 from broker_node.commands.feeds import FEED_FETCH
 from broker_node.dispatch.broker import Broker
@@ -24,7 +25,6 @@ from broker_node.features.federation import relay
 from broker_node.mailbox.shared.live_outputs import LiveOutputs
 from broker_node.mailbox.tasks.task_watches import TaskWatches
 from broker_node.protocols.jetstream.streams import copy_reads
-from mq9.access.passwords import PasswordVerifier
 from mq9.common.base.shares import Shares
 
 # its package must not import the broker
@@ -32,7 +32,7 @@ holds(for_requests="_running _waiting _clients")(PasswordVerifier)
 holds(for_partitions="memory _entries")(LiveOutputs)
 holds(for_clients="_by_owner _by_reply _due")(TaskWatches)
 
-_PACKAGES: Final = ("broker_node.", "mq9.access.")
+_PACKAGES: Final = "broker_node."
 _DATA: Final = {
     "Route",
     "Command",

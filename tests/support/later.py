@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Any
 
+from broker_node.access.rules.principal import Identity, Principal
 from broker_node.access.stops import Activity
-from mq9.access.principal import Identity, Principal
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.support.nats_in_process import Listener, NatsClient

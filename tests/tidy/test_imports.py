@@ -16,10 +16,9 @@ from tests.tidy.sources import CODE, ROOT, Source, imports, python
 # From the lowest layer to the highest: its folders, and the libraries that they may import besides msgspec. A layer imports
 # only itself and lower ones. `*` stands for each other folder or file there.
 LAYERS: Final = {
-    "mq9.* mq9.common mq9.protocol mq9.nats mq9.v1 mq9.lmdb_format": "boto3 botocore cryptography idna opentelemetry urllib3",
-    "mq9.access mq9.policy": "cryptography jwt phonenumbers re2",
+    "mq9.* mq9.common mq9.protocol mq9.nats mq9.lmdb_format": "boto3 botocore cryptography idna opentelemetry urllib3",
+    "mq9.access mq9.policy": "cryptography jwt",
     "mq9.monitor": "aiohttp prometheus_client",
-    "mq9.meta": "google grpc",
     "mq9.cards": "jwt yaml",
     # The Python client.
     "mq9.client.runtime": "",
@@ -37,8 +36,12 @@ LAYERS: Final = {
     "mq9.integrations": "a2a agents amqp celery google kombu langchain_core langgraph mcp openai opentelemetry pydantic "
     "pydantic_ai pydantic_core starlette uvicorn",
     "mq9.a2a": "a2a google",
+    "mq9.cli": "click cryptography jwt",
+    # The meta service.
+    "meta_service.api": "google grpc",
     "meta_service": "aiohttp anyio google grpc lmdb prometheus_client pysyncobj",
     # The core of a broker.
+    "broker_node.access.rules broker_node.policy": "cryptography phonenumbers re2",
     "broker_node.base broker_node.__init__": "cronsim opentelemetry",
     "broker_node.storage": "boto3 botocore lmdb sortedcontainers zstandard",
     "broker_node.registry": "huggingface_hub numpy tantivy",
@@ -58,8 +61,9 @@ LAYERS: Final = {
     "broker_node.installed broker_node.restoration": "lmdb",
     "broker_node.process broker_node.__main__": "anyio",
     "broker_node.maintenance": "",
+    "broker_node.cli": "anyio click",
+    # The only modules of `mq9` that import a server. The manual shows these names.
     "mq9.testing mq9.registry": "pytest",
-    "mq9.cli": "anyio click cryptography jwt",
 }
 RANKS: Final = {name: rank for rank, layer in enumerate(LAYERS) for name in layer.split()}
 LIBRARIES: Final = [{"msgspec", *names.split()} for names in LAYERS.values()]
@@ -70,22 +74,28 @@ ADAPTERS: Final = [
     f"mq9.integrations.{name}"
     for name in ("durable", "langgraph", "openai_agents", "pydantic_ai", "recorded")
 ]
-# All that runs in a broker's process. The tools for data directories also read those of meta nodes.
+CLIENT_SIDE: Final = ("mq9.client", "mq9.integrations", "mq9.a2a", "mq9.cli")
+TOOLS: Final = ("broker_node.maintenance", "broker_node.cli")
+# All that runs in a broker's process.
 BROKER: Final = [
     name.removesuffix(".*")
     for name in RANKS
-    if name.startswith("broker_node.") and name != "broker_node.maintenance"
+    if name.startswith("broker_node.") and name not in TOOLS
+]
+# The inside of a meta node. The tools start meta nodes, and read their data directories.
+META_NODE: Final = [
+    f"meta_service.{path.stem}" for path in sorted((ROOT / "meta_service").glob("*.py"))
 ]
 
 # Folders that must not use a lower one: separate programs, and parts of the cluster that know nothing of each other.
 SEPARATE: Final = {
-    "meta_service": ("mq9.client", "mq9.integrations", "mq9.a2a"),
+    "meta_service": CLIENT_SIDE,
     # they use the public names of mq9 and mq9.adapters
     **dict.fromkeys(ADAPTERS, ("mq9.client", "mq9.protocol")),
-    "broker_node": ("mq9.client", "mq9.integrations", "mq9.a2a"),
-    **dict.fromkeys(BROKER, ("meta_service",)),
-    "mq9.cli": ("broker_node.storage",),  # broker_node.maintenance opens the stores for it
-    "broker_node.features": ("broker_node.protocols", "meta_service"),
+    **dict.fromkeys(BROKER, (*CLIENT_SIDE, *META_NODE)),
+    "broker_node.maintenance": CLIENT_SIDE,
+    "broker_node.cli": ("broker_node.storage",),  # broker_node.maintenance opens the stores for it
+    "broker_node.features": ("broker_node.protocols", *CLIENT_SIDE, *META_NODE),
     "broker_node.cluster.transport": (
         "broker_node.cluster.replication",
         "broker_node.cluster.membership",
@@ -100,7 +110,7 @@ SEPARATE: Final = {
 # These decide; others read sockets and wait. So the same code runs for every transport and clock, and in tests.
 WITHOUT_IO: Final = (
     "mq9.errors", "mq9.common.config.limits", "mq9.common.base.clock",
-    "mq9.common.config.settings", "mq9.nats", "mq9.access.grants",
+    "mq9.common.config.settings", "mq9.nats", "broker_node.access.rules.grants",
     "mq9.protocol", "broker_node.storage", "broker_node.pubsub", "broker_node.mailbox",
     "broker_node.v1", "broker_node.commands", "broker_node.partitions",
     "broker_node.dispatch.broker", "broker_node.clients.parser", "broker_node.features.schedules",
@@ -163,10 +173,14 @@ def test_imports_go_down() -> None:
         ("mq9.client.agents.agent", "mq9.client.client"),
         ("mq9.integrations.langgraph.worker", "mq9.client.runs.run"),
         ("mq9.client.client", "broker_node.base.timers"),
+        ("mq9.cli.tasks.task", "broker_node.cli.servers.server"),
+        ("mq9.cli.tasks.task", "meta_service.api.client"),
+        ("meta_service.rules", "broker_node.policy.checks"),
+        ("broker_node.cluster.node", "mq9.client.client"),
         ("broker_node.restoration.marks", "meta_service.change"),
         ("broker_node.features.new.rows", "meta_service.change"),
         ("broker_node.process.server", "broker_node.maintenance.trim"),
-        ("mq9.cli.servers.workers", "broker_node.storage.lmdb_store"),
+        ("broker_node.cli.servers.workers", "broker_node.storage.lmdb_store"),
     ],
 )
 def test_rules_refuse(source: str, target: str) -> None:

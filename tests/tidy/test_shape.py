@@ -95,7 +95,7 @@ def _parameters(function: Function) -> int:
 
 def _may_have_many(where: str, function: Function) -> bool:
     """Tests, Hypothesis rules and commands of the command line: a framework passes their arguments by name."""
-    has_options = where.startswith("mq9/cli/") and any(
+    has_options = where.startswith(("mq9/cli/", "broker_node/cli/")) and any(
         "Annotated" in ast.unparse(arg) for arg in function.args.args
     )
     is_registered = any(

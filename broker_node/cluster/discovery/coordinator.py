@@ -45,11 +45,11 @@ from broker_node.registry.requests import parse_agent, parse_discover
 from broker_node.registry.shard import AgentRef
 from broker_node.registry.visibility import PUBLIC, Visibility
 from broker_node.storage.layout import slot_of
+from meta_service.api.v1 import peer_pb2 as wire
 from mq9.common.base.clock import Clock
 from mq9.common.config.features import ROUTING
 from mq9.common.config.limits import DISCOVER_GATHER_S
 from mq9.errors import Mq9Error, NotFound, error, from_reply
-from mq9.v1 import peer_pb2 as wire
 
 RETRY_S: Final = 0.05  # before RANK is repeated for slots that no broker has covered
 QUERIES_MAX: Final = 1000  # concurrent DISCOVERs of this broker's clients

@@ -22,8 +22,8 @@ from broker_node.registry.fit.query import (
     OnFit,
 )
 from broker_node.registry.fit.verdicts import decide
+from meta_service.api.v1 import peer_pb2 as wire
 from mq9.errors import Mq9Error, error, from_reply
-from mq9.v1 import peer_pb2 as wire
 
 if TYPE_CHECKING:
     from broker_node.cluster.discovery.coordinator import DiscoveryCoordinator

@@ -18,9 +18,9 @@ from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.discovery.responder import Replies, unpack_slots
 from broker_node.cluster.view import ClusterView
 from broker_node.registry.clients import MailboxOwner, OnMailboxOwner
+from meta_service.api.v1 import peer_pb2 as wire
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.features import OWNER_BATCHES
-from mq9.v1 import peer_pb2 as wire
 
 log = logging.getLogger("mq9.registry")
 

@@ -22,9 +22,9 @@ from broker_node.registry.requests import DiscoverParams
 from broker_node.registry.scans import Steps
 from broker_node.registry.shard import AgentRef, Item, ShardRanking, merge, merge_frequencies
 from broker_node.registry.visibility import PUBLIC, Visibility
+from meta_service.api.v1 import peer_pb2 as wire
 from mq9.common.config.limits import DISCOVER_SHOW_S
 from mq9.errors import Mq9Error, error, from_reply
-from mq9.v1 import peer_pb2 as wire
 
 if TYPE_CHECKING:
     from broker_node.cluster.discovery.coordinator import DiscoveryCoordinator

@@ -21,8 +21,8 @@ from broker_node.registry.requests import DiscoverParams, parse_discover
 from broker_node.registry.scans import Steps, chunks, in_steps
 from broker_node.registry.shard import AgentRef, RegistryShard, ShardRanking, with_mode
 from broker_node.registry.visibility import PUBLIC, Visibility
+from meta_service.api.v1 import peer_pb2 as wire
 from mq9.errors import Mq9Error, error
-from mq9.v1 import peer_pb2 as wire
 
 log = logging.getLogger("mq9.registry")
 

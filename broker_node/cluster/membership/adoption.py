@@ -24,11 +24,11 @@ from broker_node.cluster.membership.server_data import MergeWorkers, cannot_merg
 from broker_node.storage.directory import locked_for_reading, make_directory
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.receipts import split_receipts
+from meta_service.api.client import MetaClient
 from mq9.common.config.settings import Settings
 from mq9.common.files.backups import check_no_backup
 from mq9.errors import Mq9Error, error
 from mq9.lmdb_format.lmdb_file import DATA_FILE
-from mq9.meta.client import MetaClient
 
 log = logging.getLogger("mq9.cluster")
 

@@ -17,9 +17,9 @@ from broker_node.cluster.membership.peer_waits import PeerWaits
 from broker_node.cluster.replication.replicator import Replicator
 from broker_node.cluster.view import PeerLink
 from broker_node.storage.interface import Table
-from mq9.meta.shards import shards_in
-from mq9.meta.slow_brokers import slow_text
-from mq9.v1 import meta_pb2 as meta
+from meta_service.api.shards import shards_in
+from meta_service.api.slow_brokers import slow_text
+from meta_service.api.v1 import meta_pb2 as meta
 
 log = logging.getLogger("mq9.cluster")
 

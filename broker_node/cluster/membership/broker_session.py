@@ -49,6 +49,10 @@ from broker_node.cluster.transport.tasks import uncancelled
 from broker_node.mailbox.disk_space import SlotSize
 from broker_node.mailbox.reports.lag_reporter import LagReporter
 from broker_node.storage.interface import Store
+from meta_service.api.client import Access, MetaClient
+from meta_service.api.data_brokers import data_brokers
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.versions import is_behind, known_view
 from mq9 import __version__
 from mq9.common.base.clock import Clock
 from mq9.common.config.features import FEATURE_LEVEL, PROMISES
@@ -57,10 +61,6 @@ from mq9.common.config.peer_status import PeerStatus
 from mq9.common.config.settings import Settings
 from mq9.common.net.address_book import SAVE_S
 from mq9.errors import Mq9Error, UnavailableError, error
-from mq9.meta.client import Access, MetaClient
-from mq9.meta.data_brokers import data_brokers
-from mq9.meta.versions import is_behind, known_view
-from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger("mq9.cluster")
 

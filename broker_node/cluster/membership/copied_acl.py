@@ -13,14 +13,14 @@ import shlex
 from contextlib import suppress
 from pathlib import Path
 
+from broker_node.access.rules.policy import Policy
 from broker_node.cluster.membership import first_broker, protection, server_data
 from broker_node.storage.directory import make_directory
-from mq9.access.policy import Policy
+from meta_service.api.client import MetaClient
 from mq9.common.config.settings import Settings
 from mq9.common.files.access_notes import DIGEST_FILE, PENDING_FILE
 from mq9.common.files.text_files import read_text
 from mq9.errors import Mq9Error, error
-from mq9.meta.client import MetaClient
 
 log = logging.getLogger("mq9.access")
 

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.limits import HAND_OVER_WAIT_S_MAX
-from mq9.v1 import meta_pb2 as meta
 
 # A job without another attempt in this time is not wanted any more, because the meta service
 # repeats a wanted one within a minute.

@@ -25,12 +25,12 @@ from broker_node.base.start_wait import Postponed
 from broker_node.cluster.membership.known_addresses import KnownAddresses
 from broker_node.cluster.membership.server_data import GROWTH_FILE, write_file
 from broker_node.cluster.transport.certificates import cluster_certificates
+from meta_service.api.client import Access, MetaClient
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.features import FEATURE_LEVEL
 from mq9.common.config.limits import SLOTS
 from mq9.common.config.settings import Settings
 from mq9.errors import Mq9Error, error
-from mq9.meta.client import Access, MetaClient
-from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger("mq9.cluster")
 

@@ -26,10 +26,10 @@ from broker_node.cluster.replication.replica import State
 from broker_node.cluster.replication.replicator import Replicator
 from broker_node.cluster.replication.split_or_merge import PATIENT_STORE_S, STORE_S, SplitOrMerge
 from broker_node.partitions.partition import Partition
+from meta_service.api.jobs import HAND_OVER, MERGE, SPLIT, new_job
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.base.clock import Clock
 from mq9.errors import Mq9Error
-from mq9.meta.jobs import HAND_OVER, MERGE, SPLIT, new_job
-from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger("mq9.cluster")
 

@@ -19,10 +19,7 @@ from typing import Final
 
 import grpc
 
-from mq9.common.base.clock import Clock
-from mq9.common.net.address_book import Route
-from mq9.common.net.certificates import ClusterTls
-from mq9.meta.channels import (
+from meta_service.api.channels import (
     ConnectTimeout,
     channel_target,
     is_refusal,
@@ -30,10 +27,13 @@ from mq9.meta.channels import (
     request_metadata,
     trailing,
 )
-from mq9.meta.client import PAUSE_S, Access
-from mq9.meta.nodes import Attempt, LeaderSearch, MetaNodes
-from mq9.meta.rpc import LEADER_KEY, SERVICE, serialize
-from mq9.v1 import meta_pb2 as meta
+from meta_service.api.client import PAUSE_S, Access
+from meta_service.api.nodes import Attempt, LeaderSearch, MetaNodes
+from meta_service.api.rpc import LEADER_KEY, SERVICE, serialize
+from meta_service.api.v1 import meta_pb2 as meta
+from mq9.common.base.clock import Clock
+from mq9.common.net.address_book import Route
+from mq9.common.net.certificates import ClusterTls
 
 log = logging.getLogger("mq9.cluster")
 

@@ -1,7 +1,7 @@
 """Decides whether this broker is isolated while others serve, so that its clients should move.
 
-Only running data brokers are counted (mq9/meta/data_brokers.py), and this broker only if it is
-one. So brokers without data can be isolated, but cannot isolate another one.
+Only running data brokers are counted (meta_service/api/data_brokers.py), and this broker only if it
+is one. So brokers without data can be isolated, but cannot isolate another one.
 
 A broker that is linked with less than half of them cannot commit changes, and cannot forward
 requests to most mailboxes, even if its lease is valid. It is isolated after some time, or at once

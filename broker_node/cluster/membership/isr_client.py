@@ -7,9 +7,9 @@ import logging
 from collections.abc import Callable
 from typing import Protocol
 
+from meta_service.api.client import MetaClient
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.errors import Mq9Error
-from mq9.meta.client import MetaClient
-from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger("mq9.cluster")
 

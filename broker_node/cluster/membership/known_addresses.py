@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection
 from pathlib import Path
 
+from meta_service.api.nodes import MetaNodes
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.settings import Settings, meta_addresses
 from mq9.common.net.address_book import AddressBook, host_of
-from mq9.meta.nodes import MetaNodes
-from mq9.v1 import meta_pb2 as meta
 
 
 class KnownAddresses:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from mq9.v1 import meta_pb2 as meta
+from meta_service.api.v1 import meta_pb2 as meta
 
 # Ticks, and not seconds: a busy event loop needs longer to open a link, and has fewer ticks.
 REOPEN_TICKS: Final = 5  # to open a link again

@@ -24,13 +24,13 @@ from broker_node.cluster.replication.host import Changes
 from broker_node.mailbox.model import GroupRow
 from broker_node.storage.layout import SEQUENCE_BITS, unpack_u64
 from broker_node.storage.records import verified_payload
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import META_FLOORS_PER_COMMAND_MAX
 from mq9.errors import Mq9Error
-from mq9.v1 import meta_pb2 as meta
 
 if TYPE_CHECKING:
-    from mq9.meta.client import MetaClient
+    from meta_service.api.client import MetaClient
 
 log = logging.getLogger("mq9.cluster")
 

@@ -18,8 +18,8 @@ import msgspec
 
 from broker_node.mailbox.disk_space import DiskReport
 from broker_node.mailbox.reports.lag_reporter import Backlog
+from meta_service.api.v1.peer_pb2 import ENOUGH_ROOM, Room, Standing
 from mq9.common.config.limits import DISK_STEP_BYTES
-from mq9.v1.peer_pb2 import ENOUGH_ROOM, Room, Standing
 
 if TYPE_CHECKING:
     from broker_node.cluster.transport.link import BrokerLink

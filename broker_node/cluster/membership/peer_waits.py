@@ -20,8 +20,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from broker_node.cluster.view import PeerLink
+from meta_service.api.v1 import peer_pb2 as peer
 from mq9.common.config.limits import BUSY_DELAY_S
-from mq9.v1 import peer_pb2 as peer
 
 PING_S: Final = 0.5
 # Short stalls hit only some pings, so the mean of the last ones counts too. Each delay is capped

@@ -9,8 +9,8 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
+from broker_node.access.rules.policy import Policy
 from broker_node.cluster.membership import server_data
-from mq9.access.policy import Policy
 from mq9.common.config.settings import Settings
 from mq9.common.files.access_notes import LAST_FILE, has_content, noted_file, way_out
 from mq9.errors import Mq9Error, error

@@ -17,14 +17,14 @@ from collections.abc import Callable, Collection, Iterable
 from itertools import chain
 from typing import Final, Protocol
 
+from meta_service.api.data_brokers import planned_places
+from meta_service.api.placement import Place
+from meta_service.api.shard_plan import ShardPlan, plan_shards
+from meta_service.api.shards import shard_of
+from meta_service.api.summary import shortage
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.base.clock import Clock
 from mq9.common.config.limits import OUT_OF_SYNC_READY_S
-from mq9.meta.data_brokers import planned_places
-from mq9.meta.placement import Place
-from mq9.meta.shard_plan import ShardPlan, plan_shards
-from mq9.meta.shards import shard_of
-from mq9.meta.summary import shortage
-from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger("mq9.cluster")
 

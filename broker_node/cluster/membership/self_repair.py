@@ -27,11 +27,11 @@ from broker_node.storage.interface import Store
 from broker_node.storage.page_check import check_pages
 from broker_node.storage.repair import accept_loss, corrupt_folders, set_aside
 from broker_node.storage.trimming import allocated_bytes
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.limits import DAMAGED_FOLDERS_MAX, PAGE_CHECK_S
 from mq9.common.config.settings import Settings, check_cluster
 from mq9.errors import Mq9Error, error
 from mq9.lmdb_format.lmdb_file import DATA_FILE
-from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger("mq9.cluster")
 

@@ -6,10 +6,10 @@ The requests for these slots get this cause, instead of a timeout.
 from __future__ import annotations
 
 from broker_node.cluster.membership.readiness import SessionView
+from meta_service.api.summary import shortage
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.base.clock import Clock
 from mq9.common.config.limits import SHORTAGE_WAIT_S
-from mq9.meta.summary import shortage
-from mq9.v1 import meta_pb2 as meta
 
 
 class Shortages:

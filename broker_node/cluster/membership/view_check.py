@@ -20,11 +20,11 @@ from broker_node.cluster.replication.stored_view import (
     load_view,
 )
 from broker_node.storage.interface import Batch, Store, Table
+from meta_service.api.client import MetaClient
+from meta_service.api.shards import describe_shard
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.versions import is_behind
 from mq9.errors import error
-from mq9.meta.client import MetaClient
-from mq9.meta.shards import describe_shard
-from mq9.meta.versions import is_behind
-from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger("mq9.cluster")
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 from pathlib import Path
 
 from broker_node.storage.memory_store import MemoryStore
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.features import WITHOUT_STORAGE
 from mq9.common.config.settings import Settings
 from mq9.errors import error
 from mq9.lmdb_format.lmdb_file import DATA_FILE
-from mq9.v1 import meta_pb2 as meta
 
 
 def empty_store(settings: Settings) -> MemoryStore:

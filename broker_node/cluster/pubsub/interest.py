@@ -23,8 +23,8 @@ from broker_node.base.loop_hooks import LoopHooks
 from broker_node.base.subjects import COMMAND_PREFIX
 from broker_node.cluster.view import PeerLink
 from broker_node.pubsub.sublist import Match, Sublist, Subscription
+from meta_service.api.v1 import peer_pb2 as wire
 from mq9.common.config.bounds import internal_bound
-from mq9.v1 import peer_pb2 as wire
 
 REMOVED_PER_SLICE: Final = internal_bound("cluster.interest.removed_per_slice", 1000)  # takes 2 ms
 CONGESTED_RETRY_S: Final = 0.02

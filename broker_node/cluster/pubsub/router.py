@@ -16,8 +16,8 @@ from broker_node.cluster.pubsub.interest import InterestExchange
 from broker_node.pubsub.fanout import AT_ONCE_MAX
 from broker_node.pubsub.router import INVALID_SUBJECT, CoreRouter
 from broker_node.pubsub.sublist import NO_MATCH, Match, Receiver, Subscription
+from meta_service.api.v1.peer_pb2 import CoreMessage
 from mq9.nats.frames import Publish
-from mq9.v1.peer_pb2 import CoreMessage
 
 
 @holds(for_sockets="sublist")

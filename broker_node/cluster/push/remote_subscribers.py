@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from broker_node.access.rules.principal import Principal
 from broker_node.base.holdings import holds
 from broker_node.cluster.partitions import ServedPartitions
 from broker_node.cluster.routing.remote_requests import RemoteClient
@@ -18,10 +19,9 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.partitions.partition import Partition
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.layout import TIERS
-from mq9.access.principal import Principal
+from meta_service.api.v1 import peer_pb2 as peer
 from mq9.common.config.limits import PUSH_AHEAD_BYTES
 from mq9.protocol.message import Fetched
-from mq9.v1 import peer_pb2 as peer
 
 # The approximate size of a pushed message without its subject, header and payload.
 _OVERHEAD_BYTES: Final = 64

@@ -44,8 +44,8 @@ from broker_node.partitions.partition import Partition
 from broker_node.pubsub.client import Client
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.layout import TIERS, slot_of
+from meta_service.api.v1 import peer_pb2 as peer
 from mq9.common.config.limits import FORWARD_RETRY_S
-from mq9.v1 import peer_pb2 as peer
 
 _NEVER: Final = 1 << 62  # an offset that no socket reaches
 

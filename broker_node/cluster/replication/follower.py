@@ -50,9 +50,9 @@ from broker_node.cluster.replication.spans import (
 from broker_node.cluster.view import PeerLink
 from broker_node.storage.interface import TABLE_COUNT, Table
 from broker_node.storage.layout import sequence_key, shard_range
+from meta_service.api.v1 import peer_pb2 as peer
 from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError
-from mq9.v1 import peer_pb2 as peer
 
 log = logging.getLogger("mq9.cluster")
 

@@ -15,8 +15,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from broker_node.storage.interface import StoreStat
+from meta_service.api.v1 import peer_pb2 as peer
 from mq9.common.config.limits import FOLLOWER_RESERVE_FRACTION
-from mq9.v1 import peer_pb2 as peer
 
 SpaceLevels = Mapping[str, peer.Room]  # by broker; those with enough free space are missing
 

@@ -9,8 +9,8 @@ from google.protobuf.message import Message
 
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import peer_pb2 as peer
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import peer_pb2 as peer
 
 if TYPE_CHECKING:
     from broker_node.cluster.replication.leader import Leader

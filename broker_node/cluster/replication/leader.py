@@ -66,6 +66,9 @@ from broker_node.cluster.replication.snapshot_sender import SnapshotSender
 from broker_node.cluster.view import ReplicaState
 from broker_node.storage.commit import Completion, complete
 from broker_node.storage.interface import Batch, Table
+from meta_service.api.shards import shard_of
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import peer_pb2 as peer
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.features import WITHHELD_POSITIONS
 from mq9.common.config.limits import (
@@ -76,9 +79,6 @@ from mq9.common.config.limits import (
     UNCOMMITTED_S_MAX,
 )
 from mq9.errors import StorageError
-from mq9.meta.shards import shard_of
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import peer_pb2 as peer
 
 log = logging.getLogger("mq9.cluster")
 

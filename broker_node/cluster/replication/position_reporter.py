@@ -23,9 +23,9 @@ from typing import Final
 from broker_node.cluster.replication.host import Host
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.shard_log import ShardLog
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.features import VERIFIED_REPLICAS
 from mq9.errors import Mq9Error
-from mq9.v1 import meta_pb2 as meta
 
 # The time between two reports. The meta service notices the loss of entries that are older.
 POSITION_REPORT_S: Final = 0.5

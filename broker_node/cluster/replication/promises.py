@@ -18,12 +18,12 @@ from typing import Final
 
 from broker_node.cluster.replication.host import Session
 from broker_node.cluster.view import PeerLink
+from meta_service.api.data_brokers import data_brokers
+from meta_service.api.shards import shards_in
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import peer_pb2 as peer
 from mq9.common.config.features import PROMISES
 from mq9.common.config.limits import CLOCK_RATES
-from mq9.meta.data_brokers import data_brokers
-from mq9.meta.shards import shards_in
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import peer_pb2 as peer
 
 # An election by logs can select a broker that has promised nothing. So it waits longer than this
 # (`elections.COMPARE_WAIT_MS`).

@@ -16,10 +16,10 @@ from broker_node.cluster.replication.follower import Follower
 from broker_node.cluster.replication.host import Host
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.replica import State
-from mq9.meta.jobs import DELETION, new_job
-from mq9.meta.shards import describe_shard
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import peer_pb2 as peer
+from meta_service.api.jobs import DELETION, new_job
+from meta_service.api.shards import describe_shard
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import peer_pb2 as peer
 
 log = logging.getLogger("mq9.cluster")
 

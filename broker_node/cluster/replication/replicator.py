@@ -46,14 +46,14 @@ from broker_node.cluster.replication.stored_view import StoredView
 from broker_node.cluster.view import PeerLink
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store
+from meta_service.api.data_brokers import data_brokers
+from meta_service.api.shards import shard_of, shards_in
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import peer_pb2 as peer
+from meta_service.api.versions import known_view
 from mq9.common.base.clock import Clock
 from mq9.common.config.limits import COPIES_PER_PEER_MAX, PEER_QUEUE_BYTES_MAX
 from mq9.errors import Mq9Error
-from mq9.meta.data_brokers import data_brokers
-from mq9.meta.shards import shard_of, shards_in
-from mq9.meta.versions import known_view
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import peer_pb2 as peer
 
 log = logging.getLogger("mq9.cluster")
 

@@ -38,6 +38,7 @@ from broker_node.base.loops import pack_slot_row, stage_entry
 from broker_node.storage.interface import Batch, Changes, Store, Table
 from broker_node.storage.layout import pack_u64, shard_range, slot_range, unpack_u64
 from broker_node.storage.records import verified_payload, with_checksum
+from meta_service.api.v1 import peer_pb2 as peer
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import (
     SHARD_LOG_BYTES_MAX,
@@ -46,7 +47,6 @@ from mq9.common.config.limits import (
     SLOT_LOG_ENTRIES_MAX,
 )
 from mq9.errors import StorageError
-from mq9.v1 import peer_pb2 as peer
 
 Rows = Mapping[int, Mapping[bytes, bytes | None]]
 Keys = dict[int, list[bytes]]

@@ -13,10 +13,10 @@ from typing import Final
 from broker_node.cluster.replication.shard_log import ShardLog, stored_shard
 from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.layout import slot_range
+from meta_service.api.shards import origin_of, shard_of
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import META_SLOTS_MAX
-from mq9.meta.shards import origin_of, shard_of
-from mq9.v1 import meta_pb2 as meta
 
 _SWEPT_ROWS_MAX: Final = internal_bound("cluster.shard_logs.swept_rows", 1000)  # in one step
 

@@ -30,8 +30,8 @@ from broker_node.cluster.replication.spans import NEXT, digest_of
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import sequence_key, shard_range
 from broker_node.storage.records import unpack_state, verified_payload
+from meta_service.api.v1 import peer_pb2 as peer
 from mq9.common.config.limits import COPY_BYTES, COPY_ROWS, REPAIR_BYTES_MAX
-from mq9.v1 import peer_pb2 as peer
 
 _MESSAGES: Final = (Table.MESSAGE, Table.DELAYED)  # the tables whose bytes a STATE row counts
 

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Final
 from broker_node.cluster.replication.replica import Replica, State
 from broker_node.cluster.replication.shard_log import Difference
 from broker_node.cluster.replication.snapshot import SnapshotKind, SnapshotTransfer
-from mq9.meta.jobs import COPY, new_job
-from mq9.meta.shards import describe_shard
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import peer_pb2 as peer
+from meta_service.api.jobs import COPY, new_job
+from meta_service.api.shards import describe_shard
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import peer_pb2 as peer
 
 if TYPE_CHECKING:
     from broker_node.cluster.replication.leader import Leader

@@ -12,9 +12,9 @@ from hashlib import sha256
 from broker_node.cluster.replication.shard_log import SLOT_TABLES, Rows, encode
 from broker_node.storage.interface import Store, Table
 from broker_node.storage.layout import shard_range
+from meta_service.api.v1 import peer_pb2 as peer
 from mq9.common.config.limits import COPY_ROWS
 from mq9.errors import StorageError
-from mq9.v1 import peer_pb2 as peer
 
 NEXT = b"\0"  # appended to a key: the smallest key after it
 KeyRange = tuple[Table, bytes, bytes]

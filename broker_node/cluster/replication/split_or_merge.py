@@ -17,7 +17,7 @@ from typing import Final
 from broker_node.base.callbacks import ignore_result
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.replicator import Replicator
-from mq9.v1 import meta_pb2 as meta
+from meta_service.api.v1 import meta_pb2 as meta
 
 STORE_S: Final = 1.0  # the time for step 2, after which the partitions open again
 # The same, if the last changes can be the rows of hundreds of thousands of leases.

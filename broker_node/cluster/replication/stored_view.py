@@ -15,9 +15,9 @@ from broker_node.cluster.replication.shard_log import stored_epoch
 from broker_node.cluster.replication.shard_logs import stored_shards
 from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.records import verified_payload, with_checksum
+from meta_service.api.shards import shard_of, shards_in
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.errors import StorageError
-from mq9.meta.shards import shard_of, shards_in
-from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger("mq9.cluster")
 

@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from broker_node.access.rules.principal import NO_ACTOR
 from broker_node.base.callbacks import Done
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
@@ -23,7 +24,6 @@ from broker_node.cluster.view import ClusterView
 from broker_node.commands.audit import OMITTED
 from broker_node.mailbox.audit_log import AuditEvent
 from broker_node.storage.layout import slot_of
-from mq9.access.principal import NO_ACTOR
 from mq9.common.config.limits import AUDIT_EVENTS_PER_RELAY, AUDIT_EVENTS_RELAYED_MAX, AUDIT_WAIT_MS
 from mq9.errors import Mq9Error, error
 

@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from mq9.access.principal import NO_ACCOUNT, Actor, Author, Principal
+from broker_node.access.rules.principal import NO_ACCOUNT, Actor, Author, Principal
 from mq9.nats.frames import Publish
 from mq9.protocol.message import Fetched
 

@@ -77,6 +77,9 @@ from broker_node.commands.handlers.msg_send import MixedSendBurst, SendBurst
 from broker_node.commands.request import Request
 from broker_node.pubsub.client import Client
 from broker_node.registry.clients import Presence
+from meta_service.api.shards import shard_of
+from meta_service.api.v1 import meta_pb2 as meta
+from meta_service.api.v1 import peer_pb2 as peer
 from mq9.common.base.clock import Clock
 from mq9.common.base.shares import Shares
 from mq9.common.config.bounds import internal_bound
@@ -88,10 +91,7 @@ from mq9.common.config.limits import (
     INTAKE_MESSAGE_BYTES,
 )
 from mq9.errors import Mq9Error, error
-from mq9.meta.shards import shard_of
 from mq9.nats.frames import Publish
-from mq9.v1 import meta_pb2 as meta
-from mq9.v1 import peer_pb2 as peer
 
 # How long the broker's own requests wait if too few brokers run.
 INTERNAL_WAIT_S: Final = 1.0

@@ -70,11 +70,11 @@ from broker_node.partitions.partition import Partition
 from broker_node.pubsub.client import Client
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.layout import slot_of
+from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.features import AGENT_NAMES, TASK_FLOWS
 from mq9.common.config.limits import RECLAIM_TICK_S, STAGED_BYTES_MAX
 from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.nats.frames import Publish
-from mq9.v1 import meta_pb2 as meta
 
 if TYPE_CHECKING:
     from broker_node.dispatch.broker import Broker

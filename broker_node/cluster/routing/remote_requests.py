@@ -19,6 +19,7 @@ from functools import partial
 from itertools import count, groupby
 from typing import TYPE_CHECKING, Final, Protocol
 
+from broker_node.access.rules.principal import NO_ACTOR, Actor, Author, Principal
 from broker_node.access.searches import Lane
 from broker_node.base.dialect import Dialect
 from broker_node.base.holdings import holds
@@ -57,14 +58,13 @@ from broker_node.mailbox.writing.mixed_sends import BurstSender
 from broker_node.mailbox.writing.screening import name_of_user
 from broker_node.partitions.partition import Partition
 from broker_node.registry.clients import Presence
-from mq9.access.principal import NO_ACTOR, Actor, Author, Principal
+from meta_service.api.v1 import peer_pb2 as peer
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.features import OPEN_WINDOWS, SHARDS, SILENT_WORKERS
 from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.nats.frames import Publish
 from mq9.protocol.message import Fetched
 from mq9.protocol.replies import stream_parts
-from mq9.v1 import peer_pb2 as peer
 
 if TYPE_CHECKING:
     from broker_node.dispatch.broker import Broker

@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Final
 
+from broker_node.access.rules.principal import Actor, Author
 from broker_node.cluster.routing.envelopes import Forward
 from broker_node.cluster.view import PeerLink
 from broker_node.commands.request import Request, RequestBurst
-from mq9.access.principal import Actor, Author
 from mq9.nats.frames import Publish
 
 _subject: Final = attrgetter("subject")

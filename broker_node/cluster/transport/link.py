@@ -24,9 +24,9 @@ import msgspec
 from google.protobuf.message import Message
 
 from broker_node.base.holdings import holds
+from meta_service.api.v1.peer_pb2 import PeerBatch
 from mq9.common.config import limits
 from mq9.errors import error
-from mq9.v1.peer_pb2 import PeerBatch
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

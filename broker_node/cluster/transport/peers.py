@@ -31,6 +31,7 @@ from broker_node.cluster.transport.certificates import cluster_certificates
 from broker_node.cluster.transport.grpc_stream import GrpcStream, Headers, StreamClosed
 from broker_node.cluster.transport.link import BrokerLink, LinkLimits
 from broker_node.cluster.transport.tasks import uncancelled
+from meta_service.api.v1.peer_pb2 import PeerBatch, PeerHello
 from mq9.common.base.backoff import next_pause
 from mq9.common.base.clock import Clock
 from mq9.common.config import limits
@@ -38,7 +39,6 @@ from mq9.common.config.settings import WILDCARDS, Settings, check_cluster, host_
 from mq9.common.net.address_book import AddressBook, Route, host_of
 from mq9.common.net.certificates import ClusterTls, Rejections, Renewed, names_host
 from mq9.common.net.rotation import accepted_values, has_bearer_token
-from mq9.v1.peer_pb2 import PeerBatch, PeerHello
 
 log = logging.getLogger("mq9.peers")
 

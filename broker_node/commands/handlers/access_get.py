@@ -6,8 +6,8 @@ from typing import Final
 
 import msgspec
 
+from broker_node.access.rules.principal import UNKNOWN_GROUPS
 from broker_node.commands.request import Request
-from mq9.access.principal import UNKNOWN_GROUPS
 from mq9.errors import error
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode

@@ -5,8 +5,8 @@ from __future__ import annotations
 import hashlib
 from functools import partial
 
+from broker_node.access.rules.policy import Policy
 from broker_node.commands.request import Request
-from mq9.access.policy import Policy
 from mq9.errors import Mq9Error, error
 from mq9.protocol.requests import AccessRequest, access_decoder, decode
 

@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from broker_node.access.rules.principal import OPERATOR_NAME
 from broker_node.access.trust import Verification
 from broker_node.commands.cards import check_addresses, screened
 from broker_node.commands.names import release_if_unused
@@ -18,7 +19,6 @@ from broker_node.commands.registrants import is_temporary, lease_fields, names_o
 from broker_node.commands.request import Request
 from broker_node.commands.routing.replacement import Replacement
 from broker_node.registry.requests import AgentBody, parse_agent
-from mq9.access.principal import OPERATOR_NAME
 from mq9.access.tenants import check_agent
 from mq9.common.config.limits import AGENT_INSTANCES_OVERDRAFT_MAX
 from mq9.errors import Mq9Error, error

@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 from msgspec import UNSET
 
+from broker_node.access.rules.principal import NO_ACCOUNT
 from broker_node.base.callbacks import Done
 from broker_node.commands.agent_mailboxes import find_reservation
 from broker_node.commands.delivery_options import with_options
@@ -23,7 +24,6 @@ from broker_node.commands.request import Request
 from broker_node.mailbox.model import FOREVER, RETENTIONS, UNTIL_FULL, Definition, Mailbox
 from broker_node.partitions.partition import Partition
 from broker_node.registry.clients import MailboxOwner
-from mq9.access.principal import NO_ACCOUNT
 from mq9.access.tenants import check_agent
 from mq9.common.base.clock import shown_ms
 from mq9.common.config import limits

@@ -7,10 +7,10 @@ protocol.
 
 from __future__ import annotations
 
+from broker_node.access.rules.principal import Principal
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
 from broker_node.storage.layout import id_in_address
-from mq9.access.principal import Principal
 from mq9.errors import error
 
 

@@ -15,6 +15,7 @@ from typing import Any, ClassVar, Final
 import msgspec
 from msgspec.structs import replace
 
+from broker_node.access.rules.principal import NO_ACTOR
 from broker_node.base.loop_hooks import Cancellable
 from broker_node.base.loops import SEND_REPLY
 from broker_node.base.subjects import FROM_PEER, ROUTED_PREFIX, SEND_PREFIX
@@ -33,7 +34,6 @@ from broker_node.mailbox.writing.delay_queue import delay_fields
 from broker_node.mailbox.writing.mixed_sends import BurstSender, may_take
 from broker_node.mailbox.writing.writer import DELAYED_ID, SendDone
 from broker_node.partitions.partition import Partition
-from mq9.access.principal import NO_ACTOR
 from mq9.common.config.limits import HEADERS_BYTES_MAX
 from mq9.errors import Mq9Error, error
 from mq9.nats.frames import Publish

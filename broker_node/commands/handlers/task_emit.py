@@ -15,10 +15,10 @@ from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.shared.joined_parts import Label
 from broker_node.mailbox.shared.output import Output, Part, is_text
+from broker_node.policy.checks import is_sealed_value
 from mq9.common.config.features import LIVE_OUTPUT, OUTPUT_LABELS, STEPS
 from mq9.common.config.limits import EMIT_PARTS_MAX, OUTPUT_NUMBER_MAX, TASK_EVENT_BYTES_MAX
 from mq9.errors import Forbidden, error
-from mq9.policy.checks import is_sealed_value
 from mq9.protocol.labels import REASONING, TEXT, check_label
 from mq9.protocol.replies import OK
 from mq9.protocol.requests import check_utf8, decode, parse_fence

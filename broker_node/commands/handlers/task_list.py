@@ -10,6 +10,7 @@ from operator import itemgetter
 from typing import Any, Final
 
 from broker_node.access.control import Need
+from broker_node.access.rules.principal import Author
 from broker_node.base.scans import Scan
 from broker_node.commands.handlers.task_get import describe_task
 from broker_node.commands.request import Request
@@ -22,7 +23,6 @@ from broker_node.mailbox.tasks.question_index import asking_tasks
 from broker_node.mailbox.tasks.redaction import redacted_record
 from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.partitions.partition import Partition
-from mq9.access.principal import Author
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.features import ANSWER_RECORDS
 from mq9.common.config.limits import INPUT_PREVIEW_CHARS, TASK_LIST_CHUNKS, TREE_PAGE_BYTES

@@ -19,10 +19,10 @@ from broker_node.mailbox.tasks.notes import Signal
 from broker_node.mailbox.tasks.overdraft import check_task_capacity
 from broker_node.mailbox.tasks.signals import digest_of_id, find_signal
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
+from broker_node.policy.checks import is_sealed_value
 from mq9.common.config.features import STEPS
 from mq9.common.config.limits import TASK_EVENT_BYTES_MAX
 from mq9.errors import error
-from mq9.policy.checks import is_sealed_value
 from mq9.protocol.headers import is_sealed
 from mq9.protocol.replies import success
 from mq9.protocol.requests import check_utf8, decode

@@ -13,9 +13,8 @@ from typing import Final
 
 import msgspec
 
-from broker_node.core import Agent, Broker, Port
+from broker_node.core import Agent, Author, Broker, Port, Principal
 from broker_node.features.agent_protocols.proxy import PROTOCOL, Json, Proxy, as_text, once
-from mq9.access.principal import Author, Principal
 from mq9.common.config.limits import FOREIGN_RESULT_BYTES_MAX
 from mq9.common.files.exact_json import verbatim
 from mq9.common.files.json_depth import shallow

@@ -18,6 +18,7 @@ import msgspec
 from broker_node.core import (
     DELAYED_ID,
     FROM_PEER,
+    SEALED_START,
     SESSION_COPY,
     Command,
     Commands,
@@ -32,6 +33,7 @@ from broker_node.core import (
     admit_or_hold,
     copy_for_session,
     find_route,
+    is_sealed_value,
     prepare,
     screen_context,
     screen_value,
@@ -55,7 +57,6 @@ from broker_node.features.federation.task_wire import SEND_WITH_OPTIONS, Lane
 from mq9.common.config.features import REMOTE_TASKS
 from mq9.common.config.peers import ClusterNames
 from mq9.errors import Mq9Error, error
-from mq9.policy.checks import SEALED_START, is_sealed_value
 from mq9.protocol.headers import has, value, with_context, with_lines
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode

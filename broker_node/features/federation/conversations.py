@@ -18,6 +18,7 @@ from broker_node.core import (
     Request,
     TaskOpening,
     admit,
+    is_sealed_value,
     screen_value,
 )
 from broker_node.features.federation.addresses import check_name
@@ -26,7 +27,6 @@ from broker_node.features.federation.own_tasks import calling_peer, scoped_id
 from broker_node.features.federation.replies import fields_of
 from broker_node.features.federation.wire import read
 from mq9.errors import Mq9Error, error
-from mq9.policy.checks import is_sealed_value
 from mq9.protocol.options import is_task_id
 from mq9.protocol.replies import success
 from mq9.protocol.requests import check_utf8

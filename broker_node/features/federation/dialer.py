@@ -25,11 +25,11 @@ from typing import Any, Final
 
 import msgspec
 
+from broker_node.core import Actor
 from broker_node.features.federation.federation import Federation
 from broker_node.features.federation.link import FederationLink
 from broker_node.features.federation.wire import DATA, HELLO, Hello, one_line, read
 from mq9 import __version__
-from mq9.access.principal import Actor
 from mq9.common.base.backoff import next_pause
 from mq9.common.config.limits import (
     PEER_CHUNK_BYTES,

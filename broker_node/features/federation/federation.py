@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from broker_node.core import Broker, Cancellable, Client, Partition, Request, Route, holds
+from broker_node.core import Actor, Broker, Cancellable, Client, Partition, Request, Route, holds
 from broker_node.features.federation import discovery
 from broker_node.features.federation.addresses import normalize_request
 from broker_node.features.federation.agent_names import RESOLVE, AgentNames
@@ -33,7 +33,6 @@ from broker_node.features.federation.remote_tasks import RemoteTasks
 from broker_node.features.federation.visitor import Visitor
 from broker_node.features.federation.wire import Answered, Hello, one_line, read
 from mq9 import __version__
-from mq9.access.principal import Actor
 from mq9.common.config.features import FEDERATION
 from mq9.common.config.limits import PEER_LINKS_MAX
 from mq9.common.config.peer_status import NOT_DIALED, BlockedMailbox, PeerStatus, totals

@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any, NamedTuple, TypeVar
 
-from broker_node.core import Need, Request, spawn, wait
+from broker_node.core import ANONYMOUS, Need, Request, spawn, wait
 from broker_node.features.federation.remote_tasks import RemoteTasks
 from broker_node.features.federation.replies import ask, hide_from_callers, translate
 from broker_node.features.federation.wire import NO_ID, Call, without_cluster
-from mq9.access.policy import ANONYMOUS
 from mq9.errors import Mq9Error, error
 from mq9.protocol.replies import success
 

@@ -22,7 +22,9 @@ from typing import Final
 import msgspec
 
 from broker_node.core import (
+    Actor,
     AuditEvent,
+    Author,
     CommandHost,
     Done,
     GuardTicket,
@@ -61,7 +63,6 @@ from broker_node.features.federation.wire import (
     describe,
     read,
 )
-from mq9.access.principal import Actor, Author
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import PEER_MARK_KEEP_S, PEER_MARKS_BYTES_MAX
 from mq9.common.config.peers import ClusterNames

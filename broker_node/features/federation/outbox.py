@@ -17,6 +17,7 @@ from typing import Final
 import msgspec
 
 from broker_node.core import (
+    ANONYMOUS,
     Mailbox,
     Partition,
     StorageBackend,
@@ -40,7 +41,6 @@ from broker_node.features.federation.rows import (
 )
 from broker_node.features.federation.task_queue import TaskQueue
 from broker_node.features.federation.task_wire import Lane, lane_of
-from mq9.access.policy import ANONYMOUS
 from mq9.common.config import editions
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.features import FEDERATION, SLOW_LINKS

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 import msgspec
 
 from broker_node.core import (
+    ANONYMOUS,
     Cancel,
     Dismiss,
     Done,
@@ -32,7 +33,6 @@ from broker_node.features.federation.replies import Fields, ask
 from broker_node.features.federation.task_outbox import TaskOutbox
 from broker_node.features.federation.task_wire import HISTORY, Lane, PeerNote
 from broker_node.features.federation.wire import NO_ID, Answered, Call, without_cluster
-from mq9.access.policy import ANONYMOUS
 from mq9.common.config.features import REMOTE_STATES
 from mq9.common.config.peers import ClusterNames
 from mq9.errors import Mq9Error, RequestError, error

@@ -10,12 +10,11 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from broker_node.core import Done, Lost, Report, Request, gather, spawn, wait
+from broker_node.core import ANONYMOUS, Done, Lost, Report, Request, gather, spawn, wait
 from broker_node.features.federation.remote_tasks import RemoteTasks
 from broker_node.features.federation.replies import address_here, ask, text_in, translate
 from broker_node.features.federation.task_wire import PeerNote, checked_node, peer_notes
 from broker_node.features.federation.wire import NO_ID, Call, read, without_cluster
-from mq9.access.policy import ANONYMOUS
 from mq9.common.config.features import REMOTE_STATES
 from mq9.errors import Mq9Error, RequestError, error
 from mq9.protocol.options import is_task_id

@@ -26,6 +26,7 @@ import msgspec
 from broker_node.core import (
     EMPTY_STATE,
     SEQUENCE_BITS,
+    Author,
     Definition,
     Mailbox,
     StorageBackend,
@@ -35,7 +36,6 @@ from broker_node.core import (
     slot_of,
     with_checksum,
 )
-from mq9.access.principal import Author
 from mq9.common.config.limits import SLOTS
 
 _START: Final = struct.Struct(">HB")  # the slot and the kind

@@ -17,11 +17,16 @@ from typing import Any, Final
 import msgspec
 
 from broker_node.core import (
+    ANONYMOUS,
     BY_PEER,
     FROM_PEER,
+    Actor,
+    Author,
     Broker,
     Done,
+    Identity,
     Port,
+    Principal,
     Replied,
     failure_in,
     marked,
@@ -39,8 +44,6 @@ from broker_node.features.federation.origins import SEND_TO_PEER, needs_call
 from broker_node.features.federation.own_tasks import BASIC_COMMANDS, FORWARDED_COMMANDS, scoped_id
 from broker_node.features.federation.task_wire import HISTORY, SEND_WITH_OPTIONS, Lane
 from broker_node.features.federation.wire import STORE, Answered, Call, one_line, read
-from mq9.access.policy import ANONYMOUS
-from mq9.access.principal import Actor, Author, Identity, Principal
 from mq9.common.config.features import REMOTE_TASKS
 from mq9.common.config.limits import PAYLOAD_BYTES_HARD_MAX
 from mq9.common.config.peers import ClusterNames

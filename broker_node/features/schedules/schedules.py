@@ -24,9 +24,12 @@ from msgspec.structs import replace
 from broker_node.core import (
     ALL_USES,
     NEVER_MS,
+    NO_ACTOR,
     Activity,
+    Actor,
     AtomicSends,
     AuditEvent,
+    Author,
     GuardTicket,
     Mailbox,
     Mailboxes,
@@ -57,7 +60,6 @@ from broker_node.features.schedules.store import (
     stored_queues,
     unpack_entry,
 )
-from mq9.access.principal import NO_ACTOR, Actor, Author
 from mq9.common.base.clock import shown_ms, stored_ms
 from mq9.common.base.shares import share_of_one
 from mq9.common.config.bounds import internal_bound

@@ -30,6 +30,7 @@ import msgspec
 
 from broker_node.core import (
     SEQUENCE_BITS,
+    Author,
     Cron,
     Mailbox,
     Mailboxes,
@@ -46,7 +47,6 @@ from broker_node.core import (
     verified_payload,
     with_checksum,
 )
-from mq9.access.principal import Author
 from mq9.common.base.clock import Clock
 from mq9.common.base.shares import Shares
 from mq9.common.config.bounds import internal_bound

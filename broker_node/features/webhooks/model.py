@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
+from broker_node.core import Author
 from broker_node.features.webhooks.calls import WebhookCall
 from broker_node.features.webhooks.signature import signed_headers
-from mq9.access.principal import Author
 
 if TYPE_CHECKING:
     from mq9.common.net.http_post import Outcome

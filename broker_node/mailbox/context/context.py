@@ -21,6 +21,7 @@ from typing import Final
 
 import msgspec
 
+from broker_node.access.rules.principal import NO_ACTOR, Actor
 from broker_node.base.scans import Scan
 from broker_node.mailbox.audit_log import AuditEvent, name_of
 from broker_node.mailbox.context.excerpts import FRAME_BYTES, context_json
@@ -34,7 +35,6 @@ from broker_node.mailbox.writing.admission import NewMessage
 from broker_node.mailbox.writing.transfers import ReplyDone, Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.registry.jobs import TextVectors
-from mq9.access.principal import NO_ACTOR, Actor
 from mq9.common.config.features import UTF8_CONTEXTS
 from mq9.common.config.limits import CONTEXT_INDEXING_S, CONTEXT_QUERY_BYTES_MAX
 from mq9.errors import Mq9Error, error

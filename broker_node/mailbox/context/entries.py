@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from broker_node.access.guards import GuardTicket
+from broker_node.access.rules.principal import NO_ACTOR, Actor
 from broker_node.access.searches import Lane, SearchTicket
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.scans import Scan
@@ -29,7 +30,6 @@ from broker_node.mailbox.writing.screening import BROKER_USER
 from broker_node.mailbox.writing.transfers import ReplyDone, Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.object_rows import ObjectLink
-from mq9.access.principal import NO_ACTOR, Actor
 from mq9.common.config.limits import SCAN_ROW_BYTES, STEP_PAGE_BYTES, STEP_PAGE_MAX
 from mq9.errors import NotFound, NotLoaded
 from mq9.protocol import headers

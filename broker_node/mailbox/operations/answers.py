@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from broker_node.access.rules.principal import Actor, Author
 from broker_node.base.callbacks import Done
 from broker_node.mailbox.audit_log import AuditEvent, name_of
 from broker_node.mailbox.mailboxes import Mailboxes
@@ -21,7 +22,6 @@ from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
 from broker_node.mailbox.writing.transfers import ReplyDone, Transfers
 from broker_node.storage.layout import slot_of
-from mq9.access.principal import Actor, Author
 from mq9.errors import Mq9Error, error
 from mq9.protocol.headers import is_sealed
 

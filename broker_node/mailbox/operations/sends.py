@@ -28,6 +28,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from broker_node.access.rules.principal import Author
 from broker_node.base.callbacks import Done
 from broker_node.mailbox.context.context import Contexts
 from broker_node.mailbox.context.screening import screen_context
@@ -61,7 +62,6 @@ from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter, SendDone
 from broker_node.storage.layout import TIERS
 from broker_node.storage.object_rows import ObjectLink, message_link_key
-from mq9.access.principal import Author
 from mq9.common.config.features import CONVERSATIONS, TASK_LABELS
 from mq9.errors import Mq9Error, NotLoaded, UnavailableError, error
 from mq9.protocol.address import new_secret

@@ -12,13 +12,13 @@ from typing import Any, Final
 import msgspec
 
 from broker_node.access.control import AccessControl, Need
+from broker_node.access.rules.principal import Author
 from broker_node.mailbox.audit_log import name_of
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.open_questions import QUESTIONS_MAX
 from broker_node.mailbox.state.approvals import is_approver, is_user
 from broker_node.mailbox.state.task_record import OWN_NODE, TaskRecord
 from broker_node.mailbox.tasks.tree import Node, open_questions, question_fields, read_node
-from mq9.access.principal import Author
 from mq9.common.base.clock import Clock
 from mq9.common.config.limits import TREE_PAGE_BYTES
 

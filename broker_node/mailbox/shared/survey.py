@@ -7,9 +7,9 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
+from broker_node.access.rules.principal import Author
 from broker_node.mailbox.model import DeliveryPause, RouteRequest
 from broker_node.registry.fit.query import Fit
-from mq9.access.principal import Author
 from mq9.errors import Mq9Error
 
 

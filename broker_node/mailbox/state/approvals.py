@@ -10,8 +10,8 @@ from typing import Final
 
 import msgspec
 
-from mq9.access.policy import ANONYMOUS
-from mq9.access.principal import OPERATOR_NAME, Author, Principal, is_grantee
+from broker_node.access.rules.policy import ANONYMOUS
+from broker_node.access.rules.principal import OPERATOR_NAME, Author, Principal, is_grantee
 from mq9.common.config.limits import PRINCIPAL_CHARS_MAX
 from mq9.common.files.json_depth import shallow
 from mq9.errors import error

@@ -6,11 +6,12 @@ from typing import Final
 
 import msgspec
 
+from broker_node.access.rules.principal import Author
 from broker_node.mailbox.state.approvals import (
     is_approver,
     is_approver_name,
 )
-from mq9.access.principal import Author
+from broker_node.policy.checks import is_sealed_value
 from mq9.common.base.clock import Clock, shown_ms
 from mq9.common.config.limits import (
     APPROVERS_MAX,
@@ -23,7 +24,6 @@ from mq9.common.config.limits import (
 from mq9.common.files.exact_json import verbatim
 from mq9.common.files.json_depth import shallow
 from mq9.errors import error
-from mq9.policy.checks import is_sealed_value
 from mq9.protocol.headers import header_dict
 from mq9.protocol.reason import short_reason
 from mq9.protocol.requests import AskRequest

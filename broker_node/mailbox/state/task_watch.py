@@ -6,10 +6,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
+from broker_node.access.rules.principal import Principal
 from broker_node.base.callbacks import Done
 from broker_node.base.timers import Timer
 from broker_node.mailbox.model import ConnectionId, Mailbox
-from mq9.access.principal import Principal
 
 
 class Client(Protocol):

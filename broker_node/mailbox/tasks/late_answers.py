@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from broker_node.access.rules.principal import Author
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.state.approvals import AnswerRecord, is_user
 from broker_node.mailbox.state.task_record import Task, TaskEvent
 from broker_node.mailbox.tasks.answer_log import first_answer_after, last_answer
 from broker_node.mailbox.tasks.task_store import TaskStore
-from mq9.access.principal import Author
 from mq9.errors import Mq9Error, from_reply
 from mq9.protocol.task_states import ASKING, ENDED, TaskState
 

@@ -27,9 +27,9 @@ from broker_node.mailbox.writing.admission import NEXT_AGENT, Offer, admit, with
 from broker_node.mailbox.writing.screening import BROKER_USER
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
+from broker_node.policy.checks import Action, is_sealed_value, violation
 from broker_node.storage.object_rows import ObjectRow
 from mq9.errors import Mq9Error, NotLoaded, UnavailableError, error
-from mq9.policy.checks import Action, is_sealed_value, violation
 from mq9.protocol.headers import has
 from mq9.protocol.options import SendOptions
 from mq9.protocol.routing import CAPABILITY, Reason

@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import Final
 
 from broker_node.access.control import AccessControl, Need
+from broker_node.access.rules.principal import Author
 from broker_node.access.stops import Activity, StoppedActivities
 from broker_node.mailbox.model import Mailbox, TaskOpening
-from mq9.access.principal import Author
 
 COPIES: Final = Activity("session of a task")
 MOVES: Final = Activity("next agent of a task")

@@ -59,6 +59,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from broker_node.access.rules.principal import NO_ACTOR, Author
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.mailbox.audit_log import AuditEvent, name_of
 from broker_node.mailbox.files import HOLD_ENDS
@@ -156,7 +157,6 @@ from broker_node.mailbox.writing.admission import BROKER, NewMessage, Offer, adm
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter
 from broker_node.storage.object_rows import ObjectLink, ObjectRow
-from mq9.access.principal import NO_ACTOR, Author
 from mq9.common.base.clock import shown_ms
 from mq9.common.config.features import ANSWER_RECORDS, STEPS, SUBTASKS, TASK_LABELS
 from mq9.common.config.limits import RECLAIM_PER_TICK, SUBTASK_CHECK_S, TASK_MESSAGES_MAX

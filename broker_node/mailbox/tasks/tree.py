@@ -18,12 +18,12 @@ from broker_node.mailbox.state.task_record import OWN_NODE, Task, TaskRecord
 from broker_node.mailbox.state.wait_terms import PAUSED
 from broker_node.mailbox.tasks.redaction import has_raised_reason, is_raised_by_words, redacted
 from broker_node.mailbox.tasks.task_store import TaskStore, latest_row
+from broker_node.policy.checks import Action, Check
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TaskRow, task_key
 from broker_node.storage.records import verified_payload
 from mq9.common.base.clock import Clock
 from mq9.common.config.limits import SUBTASKS_MAX, TREE_PAGE_BYTES, TREE_TIMES_KEPT
-from mq9.policy.checks import Action, Check
 from mq9.protocol.repairs import Compensation
 from mq9.protocol.task_states import ASKING, ENDED, TaskState
 from mq9.protocol.usage import Usage

@@ -34,16 +34,16 @@ from msgspec.structs import replace
 
 from broker_node.access.control import AccessControl, ClientAccess, Need
 from broker_node.access.guards import GuardTicket
+from broker_node.access.rules.principal import Author
 from broker_node.access.searches import SearchTicket
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, RoutingChoice, TaskOpening, Transfer
 from broker_node.mailbox.writing import screening
+from broker_node.policy.checks import Action, Finding
+from broker_node.policy.marks import quarantine_header, tagged, with_tags
 from broker_node.storage.layout import owner_of_ids
 from broker_node.storage.object_rows import ObjectLink
-from mq9.access.principal import Author
 from mq9.errors import Mq9Error, error
-from mq9.policy.checks import Action, Finding
-from mq9.policy.marks import quarantine_header, tagged, with_tags
 from mq9.protocol import headers
 from mq9.protocol.broker_headers import STREAM_LINES, TASK_LINES, may_have_stream_lines
 from mq9.protocol.headers import (

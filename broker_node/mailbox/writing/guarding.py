@@ -14,9 +14,7 @@ from broker_node.access.control import AccessControl
 from broker_node.access.guards import GuardQuestion, GuardTicket
 from broker_node.access.referees import Answer
 from broker_node.access.searches import Lane
-from mq9.common.config.limits import GUARD_CHARS_MAX
-from mq9.errors import UnavailableError, error
-from mq9.policy.checks import (
+from broker_node.policy.checks import (
     GUARD,
     PARTIAL,
     UNGUARDED,
@@ -27,6 +25,8 @@ from mq9.policy.checks import (
     is_sealed_message,
     searched_headers,
 )
+from mq9.common.config.limits import GUARD_CHARS_MAX
+from mq9.errors import UnavailableError, error
 from mq9.policy.readers import Reader
 from mq9.policy.texts import guarded_text
 from mq9.protocol.guard import ALLOW, VERDICTS, GuardedMessage

@@ -21,6 +21,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
+from broker_node.access.rules.principal import Actor
 from broker_node.base.loops import PLAIN_RECORD_BYTES, stage_part
 from broker_node.mailbox.capacity import CapacityLimits
 from broker_node.mailbox.host import PartitionHost
@@ -29,7 +30,6 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.writing.writer import ROWS_MAX, stage_plain
 from broker_node.storage.commit import Commit
 from broker_node.storage.interface import Table
-from mq9.access.principal import Actor
 from mq9.errors import Mq9Error, error
 from mq9.nats.frames import Sent
 from mq9.protocol.headers import plain_idempotency_id

@@ -28,14 +28,13 @@ from broker_node.access.model_queue import (
     TopicQuestion,
     Verdict,
 )
+from broker_node.access.rules.policy import OPERATOR
+from broker_node.access.rules.principal import Author, Principal
 from broker_node.access.searches import Lane, PolicyScan, SearchTicket
 from broker_node.base.callbacks import Done
 from broker_node.base.subjects import STREAM_PREFIX
 from broker_node.mailbox.writing.guarding import Arrival, ask_guards
-from mq9.access.policy import OPERATOR
-from mq9.access.principal import Author, Principal
-from mq9.errors import Forbidden, Mq9Error, NotLoaded, UnavailableError, error
-from mq9.policy.checks import (
+from broker_node.policy.checks import (
     GUARD,
     INJECTION,
     UNCHECKED,
@@ -49,8 +48,9 @@ from mq9.policy.checks import (
     searched_content,
     violation,
 )
-from mq9.policy.judge_questions import scored_prose
-from mq9.policy.marks import tags_for
+from broker_node.policy.judge_questions import scored_prose
+from broker_node.policy.marks import tags_for
+from mq9.errors import Forbidden, Mq9Error, NotLoaded, UnavailableError, error
 from mq9.policy.readers import Reader
 from mq9.policy.texts import Prose
 from mq9.protocol.options import NEW_TASK

@@ -53,6 +53,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from broker_node.access.rules.principal import Principal
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.mailbox.awaited import AwaitedMailboxes, Resume
 from broker_node.mailbox.files import HOLD_ENDS
@@ -75,7 +76,6 @@ from broker_node.storage.layout import (
 )
 from broker_node.storage.object_rows import ObjectLink, message_link_key
 from broker_node.storage.records import verified_payload, with_checksum
-from mq9.access.principal import Principal
 from mq9.common.base.shares import Shares
 from mq9.common.config.features import OWNED_IDS, TRANSFERS
 from mq9.common.config.limits import (

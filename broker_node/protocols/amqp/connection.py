@@ -27,7 +27,7 @@ from pamqp import commands
 from pamqp.base import Frame
 from pamqp.constants import FRAME_MIN_SIZE
 
-from broker_node.core import Broker, Port, ServerHost, Timer
+from broker_node.core import API_KEY_PREFIX, Broker, Identity, Port, ServerHost, Timer
 from broker_node.core.listeners import (
     BaseSession,
     Connection,
@@ -54,8 +54,6 @@ from broker_node.protocols.amqp.wire.codec import (
 )
 from broker_node.protocols.amqp.wire.properties import VALUE_HEADER_BYTES, read_table
 from mq9 import __version__
-from mq9.access.identities import API_KEY_PREFIX
-from mq9.access.principal import Identity
 from mq9.access.tenants import NO_TENANT, Names
 from mq9.common.config.limits import (
     AMQP_CHANNELS_MAX,

@@ -20,10 +20,9 @@ from typing import ClassVar, Final, cast
 import msgspec
 from aiohttp import web
 
-from broker_node.core import ClientPort, Port, ServerHost, Tenant, failure_in
+from broker_node.core import ClientPort, Identity, Port, ServerHost, Tenant, failure_in
 from broker_node.protocols.http.connections import HttpConnection
 from broker_node.protocols.http.login import unauthorized
-from mq9.access.principal import Identity
 from mq9.common.base.shares import Shares
 from mq9.common.config.limits import HTTP_HEAD_BYTES_MAX, MSG_ID_HEADER_BYTES_MAX
 from mq9.errors import Mq9Error, RequestError, error

@@ -19,11 +19,8 @@ from contextlib import suppress
 
 from aiohttp import web
 
-from broker_node.core import ServerHost
+from broker_node.core import ANONYMOUS, Actor, Identity, PendingLogin, ServerHost
 from broker_node.core.listeners import ConnectOptions, options_of
-from mq9.access.identities import PendingLogin
-from mq9.access.policy import ANONYMOUS
-from mq9.access.principal import Actor, Identity
 from mq9.common.base.shares import network_of
 from mq9.common.config.settings import is_own_host, split_list, url_host
 from mq9.errors import Mq9Error, error

@@ -15,15 +15,22 @@ import msgspec
 from aiohttp import web
 from msgspec import Raw
 
-from broker_node.core import BY_TASK_TOKEN, Port, ServerHost, failure_in, marked
+from broker_node.core import (
+    ANONYMOUS,
+    BY_TASK_TOKEN,
+    Identity,
+    Port,
+    Principal,
+    ServerHost,
+    failure_in,
+    marked,
+)
 from broker_node.protocols.http.caller import HEADERS, HttpCaller
 from broker_node.protocols.http.headers import command_header
 from broker_node.protocols.http.login import unauthorized
 from broker_node.protocols.http.shapes import Follow
 from broker_node.protocols.http.task_token import Opened, Permit, opening_request
 from broker_node.protocols.http.tasks import find_task, follow
-from mq9.access.policy import ANONYMOUS
-from mq9.access.principal import Identity, Principal
 from mq9.common.base.shares import Shares
 from mq9.common.config.settings import Settings, is_listed_origin
 from mq9.errors import Mq9Error, error, from_reply

@@ -20,6 +20,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from broker_node.core import (
+    Author,
     Command,
     Mailbox,
     Need,
@@ -37,7 +38,6 @@ from broker_node.core import (
     verified_payload,
     with_checksum,
 )
-from mq9.access.principal import Author
 from mq9.common.config.features import TASK_TOKENS
 from mq9.common.config.limits import TOKEN_TTL_S, TOKEN_TTL_S_MAX
 from mq9.errors import Mq9Error, NotFound, error

@@ -15,12 +15,14 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 
 from broker_node.core import (
+    ANONYMOUS,
     COMMAND_PREFIX,
     NO_SLOT,
     STREAM_PREFIX,
     AuditEvent,
     Client,
     Done,
+    Identity,
     Port,
     Request,
     Route,
@@ -33,8 +35,6 @@ from broker_node.protocols.kafka.messages import GroupProtocol
 from broker_node.protocols.kafka.messages import Request as KafkaRequest
 from broker_node.protocols.kafka.records import Record
 from broker_node.protocols.kafka.topic_names import TopicNames
-from mq9.access.policy import ANONYMOUS
-from mq9.access.principal import Identity
 from mq9.access.tenants import NO_TENANT
 from mq9.common.base.shares import network_of
 from mq9.common.config.limits import KAFKA_MEMBERS_PER_CONNECTION_MAX

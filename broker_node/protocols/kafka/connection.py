@@ -11,6 +11,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Any, Final
 
+from broker_node.core import Identity, PendingLogin
 from broker_node.core.listeners import ConnectOptions, Refusal, may_be_header, options_of
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import Encoded, ProtocolError, encode
@@ -45,8 +46,6 @@ from broker_node.protocols.kafka.messages import (
     encode_reply,
     parse_request,
 )
-from mq9.access.identities import PendingLogin
-from mq9.access.principal import Identity
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import (
     KAFKA_IDLE_S,

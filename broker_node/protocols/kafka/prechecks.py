@@ -9,10 +9,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from broker_node.core import ALL_USES, Mailbox, Offer, Origin, Partition, message_size, prepare
+from broker_node.core import (
+    ALL_USES,
+    Author,
+    Mailbox,
+    Offer,
+    Origin,
+    Partition,
+    message_size,
+    prepare,
+)
 from broker_node.protocols.kafka.batches import Refusal
 from broker_node.protocols.kafka.messages import ErrorCode
-from mq9.access.principal import Author
 from mq9.nats.frames import Publish
 from mq9.protocol.message import StoredMessage
 

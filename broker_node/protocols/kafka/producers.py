@@ -23,6 +23,7 @@ from typing import Any, Final
 from broker_node.core import (
     CLIENT,
     STREAM_PREFIX,
+    Author,
     Broker,
     Mailbox,
     Partition,
@@ -60,7 +61,6 @@ from broker_node.protocols.kafka.records import Record
 from broker_node.protocols.kafka.screening import Screening
 from broker_node.protocols.kafka.sequences import ID_BYTES_MAX, Sequence, SequenceGaps, new_producer
 from broker_node.protocols.kafka.topics import AUDIT
-from mq9.access.principal import Author
 from mq9.common.base.shares import Shares
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import (

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
-from broker_node.core import ResourceUse, holds
+from broker_node.core import NO_ACCOUNT, Actor, Principal, ResourceUse, holds
 from broker_node.core.listeners import (
     Arrival,
     ConnectionManager,
@@ -37,7 +37,6 @@ from broker_node.protocols.kafka.new_topics import NewTopics
 from broker_node.protocols.kafka.producers import Producers
 from broker_node.protocols.kafka.relay import KafkaRelay
 from broker_node.protocols.kafka.topic_requests import TopicRequests
-from mq9.access.principal import NO_ACCOUNT, Actor, Principal
 from mq9.common.base.shares import has_capacity
 from mq9.common.config.limits import KAFKA_CONNECTIONS_MAX, KAFKA_MEMORY_SHARE
 

@@ -20,7 +20,7 @@ from typing import ClassVar, Final
 
 import msgspec
 
-from broker_node.core import Port, Subscription, Timer
+from broker_node.core import API_KEY_PREFIX, Identity, Port, Subscription, Timer
 from broker_node.core.listeners import (
     BaseSession,
     ConnectOptions,
@@ -49,8 +49,6 @@ from broker_node.protocols.mqtt.wire.packets import (
     SubAck,
     UnfinishedPacket,
 )
-from mq9.access.identities import API_KEY_PREFIX
-from mq9.access.principal import Identity
 from mq9.common.config.limits import (
     CONTROL_LINE_BYTES_MAX,
     MQTT_LEVELS_PER_FILTER,

@@ -9,14 +9,22 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from broker_node.core import Confirmation, Done, Need, Port, PublishOptions, ignore_result
+from broker_node.core import (
+    ANONYMOUS,
+    Actor,
+    Author,
+    Confirmation,
+    Done,
+    Need,
+    Port,
+    PublishOptions,
+    ignore_result,
+)
 from broker_node.protocols.jetstream.api.retained import retain
 from broker_node.protocols.mqtt.mailbox_topics import MailboxSender, need_to_send
 from broker_node.protocols.mqtt.wire.messages import header_of, message_of
 from broker_node.protocols.mqtt.wire.packets import MqttError, Publish
 from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, is_reserved, to_subject
-from mq9.access.policy import ANONYMOUS
-from mq9.access.principal import Actor, Author
 from mq9.common.base.shares import network_of
 from mq9.common.config.limits import STREAM_SUBJECT_BYTES_MAX, TTL_S_MAX
 from mq9.errors import Mq9Error, error

@@ -10,7 +10,7 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
 from tests.cluster.consistency.history import ALWAYS, was
 from tests.cluster.consistency.recorder import Call, Recorder, Reply, UnpreparedError
 

@@ -15,7 +15,7 @@ from typing import Final
 import nats
 from nats.aio.client import Client
 
-from mq9.meta.shards import shards_in
+from meta_service.api.shards import shards_in
 from tests.cluster.consistency.recorder import REPLY_S, Call
 from tests.cluster.faults import AFTER_SESSION_S, start
 from tests.cluster.load import pause

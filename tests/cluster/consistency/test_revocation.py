@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.support.nats_in_process import Listener, NatsClient
 

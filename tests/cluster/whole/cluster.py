@@ -23,10 +23,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from broker_node.storage.layout import slot_of
+from meta_service.api.client import Access, MetaClient
+from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.settings import API_PORT, MetaSettings
 from mq9.common.config.settings import Settings
-from mq9.meta.client import Access, MetaClient
-from mq9.v1 import meta_pb2 as meta
 from tests.cluster.consistency.recorder import OPERATOR, REPLY_S, Call
 from tests.cluster.whole.clients import PORT, Clients, pause
 from tests.cluster.whole.disks import FAST_FSYNC_S

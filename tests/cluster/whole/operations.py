@@ -5,11 +5,11 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
-from mq9.cli.clusters.cluster_balance import distribute_leaders
-from mq9.cli.clusters.cluster_meta import complete_change
-from mq9.cli.clusters.cluster_session import change_cluster
-from mq9.cli.clusters.cluster_transfer import transfer_shard
-from mq9.v1 import meta_pb2 as meta
+from broker_node.cli.clusters.cluster_balance import distribute_leaders
+from broker_node.cli.clusters.cluster_meta import complete_change
+from broker_node.cli.clusters.cluster_session import change_cluster
+from broker_node.cli.clusters.cluster_transfer import transfer_shard
+from meta_service.api.v1 import meta_pb2 as meta
 from tests.cluster.consistency.recorder import Call
 from tests.cluster.whole.cluster import Cluster
 

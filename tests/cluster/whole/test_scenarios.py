@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from mq9.cli.clusters.cluster_session import change_cluster
+from broker_node.cli.clusters.cluster_session import change_cluster
 from tests.cluster.whole.cluster import Cluster
 from tests.cluster.whole.faults import Faults
 from tests.cluster.whole.runner import simulated

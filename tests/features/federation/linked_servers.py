@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import mq9
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
 from tests.meta.cluster import until
 
 TOKEN: Final = "token-of-the-operator"

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import deque
 from typing import Any
 
+from broker_node.access.rules.principal import Actor, Identity, Principal
 from broker_node.dispatch.broker import Broker
 from broker_node.features.federation.federation import Federation
 from broker_node.features.federation.link import FederationLink
 from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.memory_store import MemoryStore
-from mq9.access.principal import Actor, Identity, Principal
 from mq9.common.config.peer_status import PeerStatus
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from mq9.testing.clock import ManualClock, ManualLoop

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 import pytest
 
 import mq9
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
 from mq9.client.data.wire import send_item
 from mq9.errors import DeliveryLost, UnavailableError
 from tests.chaos.result import report

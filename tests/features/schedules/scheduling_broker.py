@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, Final
 
+from broker_node.access.rules.principal import Identity, Principal
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import slot_range
 from broker_node.storage.memory_store import MemoryStore
-from mq9.access.principal import Identity, Principal
 from mq9.errors import error
 from mq9.testing.broker import InProcessBroker, InProcessClient
 

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 from standardwebhooks import Webhook
 
+from broker_node.access.rules.principal import Identity, Principal
 from broker_node.features.webhooks.calls import WebhookCalls
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.memory_store import MemoryStore
-from mq9.access.principal import Identity, Principal
 from mq9.common.config.limits import RECONNECT_S, WEBHOOK_CALLS_PER_USER_MAX
 from mq9.common.net.http_post import Outcome
 from mq9.errors import error

@@ -21,8 +21,8 @@ from starlette.responses import PlainTextResponse
 from starlette.routing import Route
 
 import mq9
-from mq9.access.identities import new_api_key
-from mq9.access.passwords import hash_password
+from broker_node.access.rules.identities import new_api_key
+from broker_node.access.rules.passwords import hash_password
 from mq9.common.config.limits import PAYLOAD_BYTES_MAX
 from mq9.integrations.a2a import serve
 from mq9.integrations.a2a.gateway import Parameters

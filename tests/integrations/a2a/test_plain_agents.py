@@ -24,7 +24,7 @@ from a2a.types import (
 from google.protobuf.json_format import MessageToDict
 
 import mq9
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
 from mq9.adapters import SessionLink
 from mq9.common.config.limits import A2A_CONTEXT_BYTES_MAX
 from mq9.integrations.a2a.conversations import SESSION_KEEP_S

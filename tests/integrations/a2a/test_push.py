@@ -30,7 +30,7 @@ from a2a.utils.errors import (
 from google.protobuf.json_format import Parse
 
 import mq9
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
 from mq9.common.config.limits import A2A_PUSH_CONFIGS_MAX
 from mq9.common.net.http_post import NO_ADDRESS
 from mq9.integrations.a2a import serve

@@ -17,7 +17,7 @@ from langgraph.types import interrupt
 from pydantic_ai.models.test import TestModel
 
 import mq9
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
 from mq9.integrations import openai_agents
 from mq9.integrations import pydantic_ai as pydantic_adapter
 from mq9.integrations.durable.agent_run import current_approval

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from bench.context import conversations, replay
+from broker_node.access.rules.principal import Identity, Principal
 from broker_node.mailbox.shared.histories import Histories
 from broker_node.registry.embedder import Embedder
-from mq9.access.principal import Identity, Principal
 from mq9.common.config.limits import CONTEXT_EMBEDDING_S
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.mailbox.audit_events import events

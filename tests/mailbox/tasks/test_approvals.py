@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
+from broker_node.access.rules.principal import OPERATOR_NAME, Author
 from broker_node.mailbox.state.approvals import is_approver
-from mq9.access.principal import OPERATOR_NAME, Author
 from mq9.common.config.features import ANSWER_RECORDS
 from mq9.common.config.limits import TASK_ANSWERS_MAX, TASK_MESSAGES_MAX
 from mq9.protocol.task_names import task_digest

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
+from broker_node.access.rules.principal import Principal
 from broker_node.mailbox.shared.output import Output, Part
 from broker_node.storage.interface import Table
-from mq9.access.principal import Principal
 from mq9.common.config import limits
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.access.ways import TargetMailbox

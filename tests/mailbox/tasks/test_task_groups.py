@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 import mq9
+from broker_node.access.rules.principal import Identity, Principal
 from broker_node.storage.interface import Batch, Table
-from mq9.access.principal import Identity, Principal
 from mq9.common.config.limits import TASK_DEDUP_WINDOW_S
 from mq9.testing.broker import InProcessClient, header_block
 from tests.conftest import MakeServer

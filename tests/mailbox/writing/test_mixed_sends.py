@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from broker_node.access.rules.principal import Identity, Principal
 from broker_node.protocols.jetstream.api.entrance import StreamEntrance
 from broker_node.storage.interface import Store, Table
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.memory_store import MemoryStore
-from mq9.access.principal import Identity, Principal
 from mq9.nats.frames import Publish
 from mq9.testing.broker import InProcessBroker, header_block
 from tests.cluster.in_process_cluster import InProcessCluster

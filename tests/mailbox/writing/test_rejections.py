@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from mq9.access.principal import Identity, Principal
+from broker_node.access.rules.principal import Identity, Principal
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 
 AGENT = Identity(Principal("agent"), "none", "")

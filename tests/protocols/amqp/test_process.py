@@ -11,8 +11,8 @@ from typing import Any
 import pika
 import pytest
 
-from mq9.access.identities import new_api_key
-from mq9.access.passwords import hash_password
+from broker_node.access.rules.identities import new_api_key
+from broker_node.access.rules.passwords import hash_password
 from tests.broker.hosted import Hosted
 from tests.cli.conftest import COMMAND, environment
 from tests.conftest import MakeServer

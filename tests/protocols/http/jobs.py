@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from mq9.access.identities import new_api_key
+from broker_node.access.rules.identities import new_api_key
 from mq9.access.tenants import grants_of
 from mq9.testing.server import MemoryServer
 from tests.protocols.http.client import Http, Reply

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import pytest
 
 import mq9
-from mq9.access.identities import new_api_key
-from mq9.access.passwords import hash_password
+from broker_node.access.rules.identities import new_api_key
+from broker_node.access.rules.passwords import hash_password
 from mq9.access.tenants import grants_of
 from mq9.common.config.limits import ACCESS_TOKEN_SKEW_S
 from tests.conftest import MakeServer

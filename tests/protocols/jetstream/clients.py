@@ -8,11 +8,11 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from broker_node.access.rules.principal import Identity, Principal
 from broker_node.base.subjects import JS_REQUESTS
 from broker_node.protocols.jetstream.api.entrance import StreamEntrance
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.pubsub.sublist import Subscription
-from mq9.access.principal import Identity, Principal
 from mq9.nats.encoder import NO_RESPONDERS
 from mq9.nats.frames import Publish
 from mq9.testing.broker import InProcessBroker, InProcessClient

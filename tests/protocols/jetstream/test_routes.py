@@ -8,12 +8,12 @@ import pytest
 from nats.aio.client import Client
 from nats.errors import NoRespondersError
 
+from broker_node.access.rules.principal import Principal
 from broker_node.protocols.jetstream.api.calls import KINDS, UNKNOWN, ParsedSubject, parse
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.protocols.jetstream.streams.overlaps import first_overlap, has_included
 from broker_node.protocols.jetstream.streams.subjects import is_valid
-from mq9.access.principal import Principal
 from mq9.common.base.shares import share_of_one
 from mq9.common.config.limits import STREAM_DIRECTORY_BYTES_MAX
 from mq9.nats.subjects import matches, overlap

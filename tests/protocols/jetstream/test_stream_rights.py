@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from broker_node.access.rules.policy import OPERATOR
 from broker_node.protocols.jetstream.api.entrance import StreamEntrance
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.pubsub.publisher import PublishOptions
-from mq9.access.policy import OPERATOR
 from mq9.nats.frames import Publish
 from tests.cli.conftest import Cli
 from tests.protocols.jetstream.brokers import Brokers

@@ -6,7 +6,7 @@ import asyncio
 import json
 from itertools import count
 
-from mq9.v1 import meta_pb2 as meta
+from meta_service.api.v1 import meta_pb2 as meta
 from tests.client.proxy import Proxy
 from tests.cluster.processes import Cluster
 from tests.protocols.kafka.clients import TIMEOUT_S, ConfluentReader

@@ -9,8 +9,8 @@ from confluent_kafka import TopicPartition
 from confluent_kafka import admin as confluent
 
 import mq9
+from broker_node.access.rules.identities import new_api_key
 from broker_node.protocols.kafka.messages import ErrorCode, NewConfig, NewTopic, ReplicaAssignment
-from mq9.access.identities import new_api_key
 from mq9.access.tenants import grants_of
 from tests.conftest import MakeServer
 from tests.docs.code_blocks import ROOT

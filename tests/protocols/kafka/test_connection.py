@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import mq9
+from broker_node.access.rules.identities import new_api_key
 from broker_node.protocols.kafka.messages import (
     APIS,
     CommittedPartition,
@@ -32,7 +33,6 @@ from broker_node.protocols.kafka.messages import (
     SaslHandshakeRequest,
 )
 from broker_node.protocols.kafka.records import Record
-from mq9.access.identities import new_api_key
 from mq9.common.config.limits import KAFKA_LOGIN_BYTES_MAX, KAFKA_REQUEST_BYTES_MAX
 from tests.conftest import MakeServer
 from tests.protocols.kafka.clients import ConfluentReader

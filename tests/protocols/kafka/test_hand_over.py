@@ -9,6 +9,7 @@ from typing import Any, TypeVar, cast
 import pytest
 from anyio.lowlevel import checkpoint
 
+from broker_node.access.rules.policy import ANONYMOUS
 from broker_node.protocols.kafka.brokers import Brokers, ClusterNode
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import ProtocolError
@@ -26,7 +27,6 @@ from broker_node.protocols.kafka.new_topics import NewTopics
 from broker_node.protocols.kafka.stored_members import delete_abandoned
 from broker_node.protocols.kafka.topic_requests import TopicRequests
 from broker_node.storage.interface import Table
-from mq9.access.policy import ANONYMOUS
 from mq9.common.config.features import KAFKA_MEMBERS, PATTERN_PAGES
 from mq9.common.config.limits import KAFKA_TOPICS_LISTED_MAX
 from tests.cluster.in_process_cluster import ClusterBroker, InProcessCluster

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 import mq9
+from broker_node.access.rules.identities import new_api_key
 from broker_node.protocols.kafka import messages as kafka
 from broker_node.protocols.kafka.codec import Input, decode
 from broker_node.protocols.kafka.messages import ErrorCode
-from mq9.access.identities import new_api_key
 from tests.cluster.processes import Cluster
 from tests.cluster.without_storage import ONE_COPY, linked, start
 from tests.meta.cluster import until

@@ -8,6 +8,7 @@ from functools import partial
 
 import msgspec
 
+from broker_node.access.rules.principal import Identity, Principal
 from broker_node.commands.feeds import FEED_FETCH, FEED_PREFIX, FOUND, FeedFetch
 from broker_node.commands.forwardable import NullClient
 from broker_node.commands.request import Request
@@ -18,7 +19,6 @@ from broker_node.protocols.mqtt.sessions.sessions import MqttSessions, WantedSes
 from broker_node.protocols.mqtt.wire.messages import message_of
 from broker_node.protocols.mqtt.wire.packets import Filter, Properties, Publish, Reason
 from broker_node.pubsub.sublist import Subscription
-from mq9.access.principal import Identity, Principal
 from mq9.errors import Mq9Error
 from mq9.nats.frames import Publish as Message
 from mq9.protocol.message import Fetched

@@ -6,6 +6,8 @@ import itertools
 from collections.abc import Iterable
 from typing import Any
 
+from broker_node.access.rules.policy import ANONYMOUS
+from broker_node.access.rules.principal import Identity, Principal
 from broker_node.base.holdings import holds
 from broker_node.base.timers import TimerHeap
 from broker_node.clients.session_access import SessionAccess
@@ -27,8 +29,6 @@ from broker_node.protocols.mqtt.wire.packets import (
     Unsubscribe,
 )
 from broker_node.pubsub.sublist import Subscription
-from mq9.access.policy import ANONYMOUS
-from mq9.access.principal import Identity, Principal
 from mq9.testing.broker import InProcessBroker
 
 _ADDRESS = "127.0.0.1"

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from broker_node.access.rules.policy import ANONYMOUS
 from broker_node.mailbox.reading.hand_over import LEASE_S_MAX
 from broker_node.protocols.mqtt.sessions.session_rows import address_of
 from broker_node.protocols.mqtt.wire.packets import Publish, Reason
-from mq9.access.policy import ANONYMOUS
 from mq9.common.config.limits import (
     ACK_WAIT_MS_MAX,
     FORWARD_WAIT_S,

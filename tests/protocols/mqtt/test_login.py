@@ -12,6 +12,8 @@ import pytest
 from websockets.asyncio.client import connect as connect_websocket
 from websockets.typing import Subprotocol
 
+from broker_node.access.rules.identities import new_api_key
+from broker_node.access.rules.passwords import hash_password
 from broker_node.protocols.mqtt.wire.packets import (
     V3,
     V5,
@@ -21,8 +23,6 @@ from broker_node.protocols.mqtt.wire.packets import (
     Publish,
     Reason,
 )
-from mq9.access.identities import new_api_key
-from mq9.access.passwords import hash_password
 from mq9.common.config.settings import Settings, check_access
 from mq9.errors import Mq9Error
 from tests.broker.hosted import Hosted

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
+from broker_node.access.rules.passwords import hash_password
 from broker_node.maintenance.cluster_files import assign_ports, load, prepare
-from mq9.access.passwords import hash_password
 from mq9.cli.common import exits
 from tests.cli.cluster_up import end, start
 from tests.cli.conftest import Cli

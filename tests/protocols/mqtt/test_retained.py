@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import pytest
 
+from broker_node.access.rules.identities import new_api_key
 from broker_node.protocols.mqtt.wire.packets import (
     V3,
     Ack,
@@ -18,7 +19,6 @@ from broker_node.protocols.mqtt.wire.packets import (
     SubAck,
     Subscribe,
 )
-from mq9.access.identities import new_api_key
 from tests.conftest import MakeServer
 from tests.policy.samples import CARD
 from tests.protocols.mqtt.raw import Dial, RawDevice

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from broker_node.cli.servers import workers
 from broker_node.protocols.mqtt.wire.packets import Disconnect, Reason
-from mq9.cli.servers import workers
 from mq9.common.config.settings import Settings
 from mq9.errors import Mq9Error
 from tests.cli.conftest import COMMAND, environment

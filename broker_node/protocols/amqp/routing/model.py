@@ -16,9 +16,8 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from broker_node.core import INTERNAL_PREFIX, Definition, Need, Port, Request, failure_in
+from broker_node.core import INTERNAL_PREFIX, Author, Definition, Need, Port, Request, failure_in
 from broker_node.protocols.amqp.errors import AmqpError, Code
-from mq9.access.principal import Author
 from mq9.access.tenants import Names
 from mq9.common.config import limits
 from mq9.errors import Mq9Error, error

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from broker_node.core import Done, Offer, Origin, Port, Request, Result, Scan, admit
+from broker_node.core import NO_ACCOUNT, Done, Offer, Origin, Port, Request, Result, Scan, admit
 from broker_node.protocols.jetstream.api.calls import (
     ALWAYS_ANSWERED,
     READ_PREFIX,
@@ -34,7 +34,6 @@ from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.stream_reader import SubjectSummary
 from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.protocols.jetstream.streams.subjects import Filter
-from mq9.access.principal import NO_ACCOUNT
 from mq9.common.config.features import MQTT
 from mq9.common.config.limits import MQTT_RETAINED_PAGE_BYTES, STREAM_STEP_ROWS
 from mq9.errors import Mq9Error, from_reply

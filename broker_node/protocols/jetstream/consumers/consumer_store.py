@@ -24,10 +24,9 @@ from typing import Final
 
 import msgspec
 
-from broker_node.core import StorageBackend, Table, verified_payload, with_checksum
+from broker_node.core import Author, StorageBackend, Table, verified_payload, with_checksum
 from broker_node.protocols.jetstream.consumers.consumer_config import ConsumerConfig
 from broker_node.protocols.jetstream.consumers.unacked import Delivered, Unacked
-from mq9.access.principal import Author
 from mq9.common.base.clock import Clock
 
 _KIND: Final = struct.Struct(">QB")

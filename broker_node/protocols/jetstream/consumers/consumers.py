@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from broker_node.core import Done, Need, holds, ignore_result
+from broker_node.core import Author, Done, Need, holds, ignore_result
 from broker_node.protocols.jetstream.consumers.changes import Changes
 from broker_node.protocols.jetstream.consumers.cleaner import Cleaner
 from broker_node.protocols.jetstream.consumers.consumer import Consumer
@@ -42,7 +42,6 @@ from broker_node.protocols.jetstream.consumers.scheduling import (
 )
 from broker_node.protocols.jetstream.consumers.unacked import Unacked
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
-from mq9.access.principal import Author
 from mq9.common.base.clock import stored_ms
 from mq9.common.base.shares import Shares
 from mq9.common.config.limits import STREAM_CONSUMERS_MAX

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from broker_node.core import INBOX_PREFIX, Line, Timer
+from broker_node.core import INBOX_PREFIX, Author, Line, Timer
 from broker_node.protocols.jetstream.consumers.consumer_config import SECOND_NS, Number, read_body
 from broker_node.protocols.jetstream.consumers.moved_pulls import moved_status
 from broker_node.protocols.jetstream.consumers.priorities import Priorities, PriorityOptions
@@ -29,7 +29,6 @@ from broker_node.protocols.jetstream.consumers.push import HEARTBEAT
 from broker_node.protocols.jetstream.consumers.rights import PULL_REQUEST, DeliveryPermit
 from broker_node.protocols.jetstream.consumers.scheduling import Work
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
-from mq9.access.principal import Author
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import CONSUMER_WAITING_MAX
 from mq9.common.files.json_depth import shallow

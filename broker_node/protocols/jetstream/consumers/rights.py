@@ -9,8 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from broker_node.core import INBOX_PREFIX, Activity, Need
-from mq9.access.principal import Author
+from broker_node.core import INBOX_PREFIX, Activity, Author, Need
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.consumers.consumer import Consumer

@@ -20,7 +20,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker_node.core import Offer, Origin, Request, SearchTicket, admit, ignore_result
+from broker_node.core import OPERATOR, Offer, Origin, Request, SearchTicket, admit, ignore_result
 from broker_node.protocols.jetstream.api.calls import ParsedSubject, respond
 from broker_node.protocols.jetstream.api.grants import check_target
 from broker_node.protocols.jetstream.api.stream_api import finish, with_config
@@ -56,7 +56,6 @@ from broker_node.protocols.jetstream.streams.stream_headers import (
 )
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
 from broker_node.protocols.jetstream.streams.streams import Streams
-from mq9.access.policy import OPERATOR
 from mq9.common.base.clock import stored_ms
 from mq9.common.config.limits import SCAN_ROW_BYTES, STREAM_CONSUMERS_MAX
 from mq9.errors import Mq9Error, NotLoaded, error

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec.structs import replace
 
-from broker_node.core import Need, NewMessage, ignore_result
+from broker_node.core import Author, Need, NewMessage, ignore_result
 from broker_node.protocols.jetstream.streams.counters import next_total, payload_of
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.storing import (
@@ -26,7 +26,6 @@ from broker_node.protocols.jetstream.streams.storing import (
     store,
 )
 from broker_node.protocols.jetstream.streams.stream_headers import is_wide_rollup
-from mq9.access.principal import Author
 from mq9.protocol.headers import with_lines
 from mq9.protocol.message import StoredMessage
 

@@ -12,11 +12,10 @@ from collections.abc import Generator
 from typing import Final
 from urllib.parse import quote, unquote
 
-from broker_node.core import ResourceUse, ignore_result
+from broker_node.core import Principal, ResourceUse, ignore_result
 from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.stream_writer import Step
 from broker_node.protocols.jetstream.streams.subjects import ALL
-from mq9.access.principal import Principal
 from mq9.common.base.shares import Shares
 from mq9.common.config.limits import MQTT_RETAINED_BYTES_MAX, STREAM_STEP_ROWS
 from mq9.errors import error

@@ -25,8 +25,11 @@ import msgspec
 from sortedcontainers import SortedList
 
 from broker_node.core import (
+    NO_ACTOR,
     Activity,
+    Actor,
     AuditEvent,
+    Author,
     ClientAccess,
     GuardTicket,
     Need,
@@ -54,7 +57,6 @@ from broker_node.protocols.jetstream.streams.stream_headers import options_in, t
 from broker_node.protocols.jetstream.streams.stream_keys import stream_schedule_key
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
 from broker_node.protocols.jetstream.streams.subjects import is_literal, is_valid
-from mq9.access.principal import NO_ACTOR, Actor, Author
 from mq9.common.base.backoff import next_pause
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import (

@@ -18,6 +18,7 @@ import msgspec
 from broker_node.core import (
     BROKER,
     STREAM_PREFIX,
+    Author,
     Done,
     Mailbox,
     NewMessage,
@@ -47,7 +48,6 @@ from broker_node.protocols.jetstream.streams.stream_writer import (
     StreamWriter,
 )
 from broker_node.protocols.jetstream.streams.subjects import Filter
-from mq9.access.principal import Author
 from mq9.common.base.clock import shown_ms
 from mq9.common.config.limits import STREAM_STEP_BYTES
 from mq9.errors import Mq9Error, error

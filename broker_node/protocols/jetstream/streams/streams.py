@@ -21,11 +21,13 @@ import msgspec
 from broker_node.core import (
     FOREVER,
     STREAM_PREFIX,
+    Author,
     Definition,
     Done,
     Mailbox,
     OwningTenant,
     PartitionPart,
+    Principal,
     Table,
     TenantItem,
     TenantItems,
@@ -51,7 +53,6 @@ from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.protocols.jetstream.streams.retained_space import RetainedSpace
 from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.subjects import Filter
-from mq9.access.principal import Author, Principal
 from mq9.access.tenants import stream_prefixes
 from mq9.common.base.shares import has_capacity
 from mq9.common.config.bounds import internal_bound

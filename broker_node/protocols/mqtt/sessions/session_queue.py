@@ -29,6 +29,7 @@ from broker_node.core import (
     LIVE_START,
     TIERS,
     Activity,
+    Author,
     Evicted,
     Mailbox,
     MessageMetadata,
@@ -54,7 +55,6 @@ from broker_node.protocols.mqtt.sessions.session_rows import (
     Store,
 )
 from broker_node.protocols.mqtt.wire.messages import BARE_FLAGS, queue_options
-from mq9.access.principal import Author
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import (
     DEDUP_WINDOW_S_MIN,

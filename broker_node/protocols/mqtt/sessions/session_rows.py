@@ -25,6 +25,9 @@ import msgspec
 
 from broker_node.core import (
     HIDDEN_PREFIX,
+    Actor,
+    Author,
+    Principal,
     Row,
     Table,
     slot_of,
@@ -33,7 +36,6 @@ from broker_node.core import (
     with_checksum,
 )
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish
-from mq9.access.principal import Actor, Author, Principal
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import SLOTS
 from mq9.errors import Mq9Error, StorageError

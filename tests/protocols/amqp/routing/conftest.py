@@ -10,13 +10,13 @@ import pytest
 from pamqp.commands import Exchange, Queue
 from pamqp.decode import field_table
 
+from broker_node.access.rules.principal import Identity, Principal
 from broker_node.commands.feeds import FeedFetch
 from broker_node.dispatch.port import Port
 from broker_node.mailbox.state.fetch_request import ALL_TIERS
 from broker_node.protocols.amqp.errors import amqp_error
 from broker_node.protocols.amqp.routing.client import Routing
 from broker_node.protocols.amqp.routing.requests import RoutingExtension
-from mq9.access.principal import Identity, Principal
 from mq9.access.tenants import Names
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import header_dict
