@@ -30,8 +30,6 @@
 Each has --help.
 """
 
-from __future__ import annotations
-
 from bench.broker import main
 
 if __name__ == "__main__":

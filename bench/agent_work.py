@@ -1,7 +1,5 @@
 """The work of agents in a cluster, with clients on all three servers. See `bench.cluster`."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

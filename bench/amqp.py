@@ -7,8 +7,6 @@ messages of 256 bytes. With three nodes, each queue has three replicas. The syst
 Printed are medians: messages per second, and the processor time of all servers and of the client for each message.
 """
 
-from __future__ import annotations
-
 import argparse
 import select
 import socket

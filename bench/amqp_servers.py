@@ -1,7 +1,5 @@
 """Starts mq9 or RabbitMQ for AMQP clients, as one server or as a cluster."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -6,8 +6,6 @@ The broker is a process with its own data directory. With --archive, the message
 read from there; the standard AWS variables name its address. A message has 256 bytes.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import json

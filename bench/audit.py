@@ -6,8 +6,6 @@ The brokers are measured alternately, so that other programs disturb both. Print
 for 100,000 messages, and the size of the log on the disk.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from collections.abc import Iterator

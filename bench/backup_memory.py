@@ -7,8 +7,6 @@ count. The exit code is 1 if the largest size needs over 20 % more than the smal
 needs three times the largest size. Objects in S3 are not deleted.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -24,8 +24,6 @@ Printed are messages per second and ratios, medians of the rounds, and the proce
 messages: those say most where other programs run on the same cores.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """How long a broker takes to be in every in-sync set again after the others wrote without it. See `bench.cluster`."""
 
-from __future__ import annotations
-
 import sys
 import time
 from typing import Any, Final

@@ -3,8 +3,6 @@
 python -m bench.celery_app URL JOURNAL early|late
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from pathlib import Path

@@ -19,8 +19,6 @@ starts again. A task is `missing` if it has not ended after --wait seconds. Of t
 Redis, and come back after the visibility timeout, which is one hour by default.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import json

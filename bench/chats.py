@@ -6,8 +6,6 @@ The agents are those of tests/integrations/frameworks/oracle, and chats.mjs. Eac
 and the caller.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import subprocess

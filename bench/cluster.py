@@ -30,8 +30,6 @@ it does not pay for what was stored or deleted before.
 it takes until it is in every in-sync set.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

@@ -5,8 +5,6 @@
 It needs Chromium. The page asks the broker every five seconds; the benchmark makes it ask without these pauses.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import tempfile

@@ -14,8 +14,6 @@ and with the model-labelled ones. By default, the other five are measured.
 The second table contains processor times.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

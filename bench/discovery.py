@@ -13,8 +13,6 @@ differences mean nothing.
 bench/data/discovery contains the data and its licences.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

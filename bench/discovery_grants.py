@@ -6,8 +6,6 @@ A ranking is right if a registry with only the visible agents has the same score
 vectors for the words, so the times do not include a model, which costs every user the same. They include reading the grants.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import statistics

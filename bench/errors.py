@@ -6,8 +6,6 @@ One client sends 256 requests at a time, each with an idempotency id, as the cli
 the broker for each message.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from pathlib import Path

@@ -3,8 +3,6 @@
 Each cluster is a single server. A proxy on the loopback interface delays and throttles their link.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

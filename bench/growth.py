@@ -12,8 +12,6 @@ Each part starts a broker of its own, and measures at each size:
 `--scale 0.01` measures a hundredth of the largest sizes. `--plot` needs matplotlib.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """The first line of each report: the machine that has produced its figures."""
 
-from __future__ import annotations
-
 import os
 import platform
 import statistics

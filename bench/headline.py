@@ -6,8 +6,6 @@ All clients are in this process, and all servers on this machine. Messages have 
 acknowledges each of them. Sending and consuming are means of three runs, in a cluster one through each server.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

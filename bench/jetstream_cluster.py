@@ -1,7 +1,5 @@
 """Three or more nats-servers as one JetStream cluster: every stream has three replicas."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

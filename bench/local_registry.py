@@ -1,7 +1,5 @@
 """A registry without a server, for the discovery benchmarks."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

@@ -14,8 +14,6 @@ With --moved, the connections of agents and workers are at the leaders of their 
 (docs/design/cluster.md#connection-moves).
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import cProfile

@@ -5,8 +5,6 @@ Calls replace the sockets, a fixed view replaces the meta service, and the calle
 
 # ruff: noqa: SLF001  # this module does what `ClusterNode.start` does, without a network
 
-from __future__ import annotations
-
 import asyncio
 import cProfile
 import itertools

@@ -12,8 +12,6 @@ an id belongs to a trace that is not sampled.
 mailbox, or a stream for each. They run only with `--only`, because the streams need minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import tempfile

@@ -3,8 +3,6 @@
 python -m bench.meta_writes [--seconds 30]
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import tempfile

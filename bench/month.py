@@ -17,8 +17,6 @@ With `--client`, the Python client does the work, with consumers and workers, an
 each mailbox is then used through a broker that does not lead it.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

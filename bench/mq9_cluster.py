@@ -1,7 +1,5 @@
 """Meta nodes and brokers as processes: every mailbox has three replicas, two of them at least in sync, or only one."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import signal

@@ -11,8 +11,6 @@ With `--sessions`, it measures many persistent sessions: a publication that a te
 a start after `kill -9` until all have connected again. Each has a retained will, subscribes, and publishes a retained state.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import resource

@@ -5,8 +5,6 @@ send at a fixed rate without waiting: they leave a message out only if their soc
 two thirds of them are connected to a broker that does not lead it. The useful rate counts the messages that are confirmed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

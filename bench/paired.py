@@ -8,8 +8,6 @@ microseconds for one operation. A ratio below 1 means that this checkout needs l
 the figure after it is its standard error over the rounds. The command needs Linux.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -10,8 +10,6 @@ the number of a run, and answers each with the CPU seconds of the servers and of
 operation. At the end of its input, it stops the servers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -3,8 +3,6 @@
 python -m bench.pauses [--mailboxes 10000]
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import time

@@ -6,8 +6,6 @@
 bench/data/policy/README.md describes the data. Times are processor time: the best of several runs.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import json

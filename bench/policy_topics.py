@@ -1,7 +1,5 @@
 """How well rules by examples work. `python -m bench.policy topics` prints the tables."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Callable, Sequence

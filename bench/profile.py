@@ -11,8 +11,6 @@
 The load generator is not in the result. bench/sampler.py defines the parts.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -9,8 +9,6 @@ Three ways, measured alternately in one run, with the same client (one Python pr
     nats-server core     plain publish and subscribe, nothing stored: what the same fan-out costs without a promise
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

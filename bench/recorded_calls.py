@@ -5,8 +5,6 @@ python -m bench.recorded_calls [--calls 200 2000]
 The provider is a function in this process, so each row subtracts the cost of the HTTP client alone.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -13,8 +13,6 @@ the percentage that then goes to another agent: while the agent is absent, after
 and if the broker has no card of it. A judge takes no part in these rows.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import importlib

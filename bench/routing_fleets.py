@@ -1,7 +1,5 @@
 """The labelled fleets of bench/routing.py. bench/data/routing/README.md has their sources."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

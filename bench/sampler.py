@@ -3,8 +3,6 @@
 The timer counts processor time, so waiting for the disk or for a processor is not in the result.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

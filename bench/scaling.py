@@ -9,8 +9,6 @@ every broker knows it, how many consumer floors a second the service takes, and 
 without a leader for anybody.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -6,8 +6,6 @@ Each fault gets a new cluster whose fsync takes 4 ms longer, as on cloud volumes
 healthy broker sends to one mailbox of each broker, four times a second. Needs Linux and `cc`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import tempfile

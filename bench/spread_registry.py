@@ -4,8 +4,6 @@ The steps are those of broker_node/cluster/discovery/coordinator.py, without a n
 in each registry, merge the results.
 """
 
-from __future__ import annotations
-
 from queue import SimpleQueue
 from typing import Any
 

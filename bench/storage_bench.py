@@ -8,8 +8,6 @@ completion stages the next change, like clients that wait for their replies. Com
 because the speed of a disk changes between runs.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

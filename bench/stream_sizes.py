@@ -7,8 +7,6 @@ in random order. Printed are the milliseconds of processor time of the server un
 The removals follow each other on the same stream. The first five take about a tenth of the messages each.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

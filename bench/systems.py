@@ -1,7 +1,5 @@
 """What `bench.cluster` asks of the systems it compares, and what both need for that."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterable, Iterator

@@ -5,8 +5,6 @@
 Each task has a msg_id and two tags. Ten tasks share the first tag, and all have the second. The times are medians.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

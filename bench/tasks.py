@@ -10,8 +10,6 @@ With `--celery`, Celery and Redis are measured in the first way, alternating wit
 (`appendfsync always`), and Celery acknowledges a task after its work (`acks_late`).
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -6,8 +6,6 @@ Each message has the header `traceparent`. The broker sends its spans to a colle
 processor time of the broker for 100,000 messages.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import tempfile

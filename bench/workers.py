@@ -10,8 +10,6 @@ With --exchanges, plain NATS clients ask each other: two SENDs, two FETCH reques
 the whole server for one exchange, after the workers have passed the sockets, and with --keep-connections.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import signal

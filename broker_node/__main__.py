@@ -3,8 +3,6 @@
 It exits 0 when all data is on disk.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from functools import partial

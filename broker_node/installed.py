@@ -3,8 +3,6 @@
 Each folder has a module `extension` with its class in `EXTENSION`.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Final
 

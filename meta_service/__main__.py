@@ -1,7 +1,5 @@
 """`python -m meta_service`: run a meta node until SIGTERM or SIGINT. A failure exits with 1."""
 
-from __future__ import annotations
-
 import faulthandler
 import sys
 from pathlib import Path

@@ -20,8 +20,6 @@ So one node of three, or two of five, can be replaced while the others run. If n
 its data, nothing is ever committed: docs/reference/meta-nodes.md describes what an operator can do.
 """
 
-from __future__ import annotations
-
 import logging
 
 from meta_service.disk import NODE, Disk

@@ -20,8 +20,6 @@ again attracts none. An operator can waive this wait. A split or a merge has no 
 reply contains it while it is wanted.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Container, Iterable

@@ -8,8 +8,6 @@ Each slot has a record, but rules change only the record of the first slot in a 
 `Change.finish` copies it to the other slots of that shard.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final

@@ -4,8 +4,6 @@ Such a broker has dialled an address that one of its own meta nodes once had. Br
 between clusters, so its heartbeats and registrations could otherwise pass for those of ours.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 

@@ -16,8 +16,6 @@ how long they were off. One of them can be wrong. Until most brokers have report
 continues the saved time. That deletes nothing too early.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Collection

@@ -6,8 +6,6 @@ compares its log with theirs first. docs/design/meta-service.md#disk-faults list
 what they cannot prevent.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The interfaces that raft.py needs from the node, and the private names it uses in PySyncObj."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, Protocol

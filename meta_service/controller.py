@@ -17,8 +17,6 @@ urgent commands come first.
   the next leading meta node.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, groupby, islice

@@ -6,8 +6,6 @@ no shard. It only stays without data while it is *unlinked*.
 See docs/design/replication.md#cuts.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -13,8 +13,6 @@ checks all rows (integrity.py) and writes them to a new file, so LMDB never open
 This module knows neither Raft nor the meaning of a row.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import logging

@@ -7,8 +7,6 @@ calls them, and proposes their commands. It never waits for a result: a command 
 came too late is planned again from the next view.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Mapping

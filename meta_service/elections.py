@@ -13,8 +13,6 @@ shard waits for the others. docs/design/replication.md#elections gives the reaso
 As in rules.py, the functions use no clock: each replica says how long it has waited.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from meta_service.api.shards import shard_of

@@ -26,8 +26,6 @@ after its commit.
 neither peers nor callers, and reports the failure. A restart continues with the data on disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

@@ -10,8 +10,6 @@ all others, among them PySyncObj's own messages that forward commands, change th
 send pickled pieces of entries.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import struct

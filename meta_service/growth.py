@@ -5,8 +5,6 @@ every slot has all its replicas in sync, so no write fails because of the change
 falls while the cluster has data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Container, Sequence

@@ -21,8 +21,6 @@ Three properties keep this from doing harm:
 See docs/design/replication.md#slow-brokers.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import defaultdict

@@ -8,8 +8,6 @@ So each node announces samples of its committed entries when it connects. Commit
 change, so a single difference proves that there are two histories.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable
 from itertools import islice, pairwise

@@ -11,8 +11,6 @@ This module reads the file without LMDB, because a corrupt file ends a process t
 signal. disk.py writes the file, and repair.py decides what happens after corruption.
 """
 
-from __future__ import annotations
-
 import logging
 import struct
 import zlib

@@ -8,8 +8,6 @@ have not begun. The reports of the brokers add the progress of copies, and the r
 they know.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container, Iterator, Sequence
 from typing import Final, NamedTuple

@@ -7,8 +7,6 @@ term or vote durable before it returns, because the node answers the vote reques
 afterwards.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from itertools import pairwise

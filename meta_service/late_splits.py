@@ -5,8 +5,6 @@ takes minutes for millions of ids, and it needs space. A move needs neither, and
 the broker that it removes. See docs/design/cluster.md#placement.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Container

@@ -18,8 +18,6 @@ As in rules.py, the functions are pure.
 See docs/design/meta-service.md#restores.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import pairwise
 

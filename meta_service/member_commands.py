@@ -4,8 +4,6 @@ A command describes a result, not a step. So a repeated command changes nothing,
 how far the change is. members.py carries the change out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

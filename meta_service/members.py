@@ -19,8 +19,6 @@ entry, and cannot win an election, because a majority of the old list has it.
 This module has the rules. raft.py applies them, and members_file.py stores the lists.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Mapping
 from pathlib import Path

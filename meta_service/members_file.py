@@ -5,8 +5,6 @@ rewrites anything. It remains when corrupt data is set aside. And a backup has i
 name, so a restored directory can belong to any set of nodes (restored_members.py).
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from pathlib import Path

@@ -4,8 +4,6 @@ A node shows brokers and slots as it has applied them, so a node without connect
 `mq9 cluster status` asks the leader.
 """
 
-from __future__ import annotations
-
 import platform
 from collections.abc import Iterable, Iterator
 from typing import Any, Final

@@ -8,8 +8,6 @@ the floors of its slots.
     offsets: slot u16 | mailbox u64 | consumer u32 | tier u8  ->  floor u64
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Mapping
 

@@ -10,8 +10,6 @@ knows no heartbeats and must apply old entries as before. What the check misses,
 of one host, the receiver of a link refuses (broker_node/cluster/transport/peers.py).
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Collection
 from contextlib import suppress

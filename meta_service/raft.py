@@ -26,8 +26,6 @@ Names that begin with `_SyncObj__` are private members of PySyncObj, as Python m
 contracts.PYSYNCOBJ_INTERNALS lists all of them, and a test fails if one changes.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections import deque

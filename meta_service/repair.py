@@ -5,12 +5,10 @@ from voting until it has everything again. Any other node has no majority to get
 it refuses to start and leaves its files as they are.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from meta_service.disk import set_aside
 from meta_service.integrity import corruption_error
@@ -18,11 +16,10 @@ from mq9.errors import Mq9Error
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 PEERS_MIN: Final = 2  # fewer peers are no majority without this node
 
 
-def open_or_repair(directory: Path, peers: int, open_node: Callable[[], T]) -> T:
+def open_or_repair[T](directory: Path, peers: int, open_node: Callable[[], T]) -> T:
     """Return the result of `open_node`. After corruption, set the files aside and call it again.
 
     `open_node` must release the directory if it fails. Raises DATA_DAMAGED if the node has too few

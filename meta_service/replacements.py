@@ -6,8 +6,6 @@ the receiver's disk beforehand. If an operator drains the lost broker, zones and
 preferences. See docs/design/cluster.md#replica-rebuilds.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple

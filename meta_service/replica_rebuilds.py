@@ -6,8 +6,6 @@ and the controller replaces its replicas (replacements.py). Pure logic; callers 
 docs/design/cluster.md#replica-rebuilds.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Container

@@ -4,8 +4,6 @@ The leader has stopped writing, and continues if the command is refused. So a re
 on the command and on the versions in it: a late copy of a refused command cannot succeed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 

@@ -5,8 +5,6 @@ backup must also fit other nodes. So its members apply unless the flags name a n
 that the service never had.
 """
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

@@ -5,8 +5,6 @@ the place of the names in `--members`, which nobody has to update. It is stored 
 together with the member lists (members.py), and never decides a majority itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

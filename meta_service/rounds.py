@@ -10,8 +10,6 @@ Neither does one of an older release. While such a peer is connected, the leader
 instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from meta_service.members import Members

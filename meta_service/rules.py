@@ -19,8 +19,6 @@ of a slot.
 - A broker without storage is a replica of no slot, and its record ends with its session.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Container, Iterable
 

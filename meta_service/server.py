@@ -4,8 +4,6 @@ The engine has a thread of its own. Everything else runs on the main event loop,
 Raft's events only through `Server._post`, in the order in which they happened.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

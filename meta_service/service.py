@@ -8,14 +8,12 @@ answers Watch and Status. All waits are limited: without a majority, the API rej
 UNAVAILABLE. The service may have applied it or not, so the client retries with the same request id.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator
 from concurrent.futures import Future
 from contextlib import asynccontextmanager
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 import grpc
 
@@ -51,7 +49,6 @@ WATCH_PROGRESS_S: Final = 1.0
 # These admin operations read or change the leader's memory before anything is proposed.
 _OPERATIONS_OF_LEADER: Final = frozenset({"balance", "reshape", "transfer", "learn", "rebuild"})
 
-T = TypeVar("T")
 
 # The gRPC status for the code of an Mq9Error; INTERNAL for all others.
 _STATUS: Final = {
@@ -130,7 +127,7 @@ class Api:
 
     # --- Results of Raft --------------------------------------------------------------------------
 
-    async def _committed(self, future: Future[T], context: grpc.aio.ServicerContext) -> T:
+    async def _committed[T](self, future: Future[T], context: grpc.aio.ServicerContext) -> T:
         """Wait for a result of the Raft thread. End the RPC with an error if there is none."""
         try:
             async with asyncio.timeout(COMMIT_TIMEOUT_S):

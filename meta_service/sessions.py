@@ -19,8 +19,6 @@ view that includes the demotion. A heartbeat can ask for a shorter lease; then t
 wait less.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ mq9/common/config/settings.py reads the settings. The names of the environment v
 MQ9_META_.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

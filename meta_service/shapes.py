@@ -3,8 +3,6 @@
 balancer.py offers them to the shards' leaders, and reshaping.py applies them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator
 from itertools import groupby
 from typing import Final

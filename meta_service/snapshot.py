@@ -7,8 +7,6 @@ transaction: after a crash it has either the old state or the new one. This repl
 Serializer, which pickles the state in a forked process.
 """
 
-from __future__ import annotations
-
 import logging
 import zlib
 from collections.abc import Callable, Iterator

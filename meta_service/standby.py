@@ -11,8 +11,6 @@ A hung broker confirms nothing, so any successor is better, if the shard can com
 See docs/design/replication.md#slow-brokers.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable
 from typing import Final

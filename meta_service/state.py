@@ -11,8 +11,6 @@ same error result. If the disk fails, or if the release does not know the versio
 node stops.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field

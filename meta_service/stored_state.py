@@ -1,7 +1,5 @@
 """Reads the state of a cluster from the directory of a stopped meta node, without Raft."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple

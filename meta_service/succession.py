@@ -4,8 +4,6 @@ A node that returns with an old or empty disk may count itself as a majority. Ra
 depose it, because it accepts no message of the present members. Their Hellos are the proof instead.
 """
 
-from __future__ import annotations
-
 from meta_service.members import Members, is_majority
 from meta_service.members_file import Names
 from meta_service.roster import Roster

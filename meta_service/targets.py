@@ -1,7 +1,5 @@
 """The plan that the meta leader follows (api/shard_plan.py), and how shards differ from it."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 
 from meta_service.api.data_brokers import planned_places

@@ -1,7 +1,5 @@
 """Rejects calls without the cluster token, and notices if that locks the brokers out."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from typing import Any, Final

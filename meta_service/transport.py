@@ -11,8 +11,6 @@ one, the node closes the oldest. If a peer does not read, the node drops frames 
 repeats them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import logging

@@ -4,8 +4,6 @@ Such a broker is recorded with the feature level of the meta nodes at its regist
 heartbeats name its real level. See docs/design/deployment.md#upgrades.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from meta_service.api.upgrade import level_of

@@ -3,8 +3,6 @@
 The texts contain no counters, so that the log gets a line only when the situation changes.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Final

@@ -5,8 +5,6 @@ watcher can continue from any revision, with two exceptions: the cluster is anot
 was removed since, which leaves no row.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import anyio

@@ -4,8 +4,6 @@ A session outlasts its process by seconds, so the view cannot tell whether a bro
 moment. A heartbeat that arrives after the request can.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 

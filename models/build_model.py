@@ -11,8 +11,6 @@ seventh of this, and the broker reads only the rows that it needs:
 The same input gives the same bytes on every machine, so mq9 can compare the files with their SHA-256.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib.util
 import json

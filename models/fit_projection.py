@@ -7,8 +7,6 @@ multilingual model for a text in any language, and `english` those of all-MiniLM
 README.md names the texts that we used.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

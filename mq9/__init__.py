@@ -10,8 +10,6 @@ Python imports each name when the program uses it for the first time (PEP 562). 
 the command line, which also import this package, start without the client.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 

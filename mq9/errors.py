@@ -22,8 +22,6 @@ and the connection stays open. After a StorageError it replies, and it accepts n
 exception that is not an Mq9Error is a bug: the broker replies INTERNAL and logs the traceback.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Final

@@ -10,17 +10,15 @@ Import this module only if the program uses OpenTelemetry. Names and attributes 
 conventions for messaging. Spans contain no payload and no address of a private mailbox.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import msgspec
 from opentelemetry import context, propagate, trace
-from opentelemetry.trace import SpanKind, StatusCode
+from opentelemetry.trace import Span, SpanKind, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from mq9.common.config.limits import GENERATED_ADDRESS_CHARS
@@ -28,9 +26,6 @@ from mq9.common.files.json_depth import shallow
 from mq9.errors import Mq9Error
 from mq9.protocol.address import HIDDEN
 from mq9.protocol.task_references import REFERENCE_CHARS
-
-if TYPE_CHECKING:
-    from opentelemetry.trace import Span
 
 # The address of a private mailbox. The broker and operators see it with the prefix of its tenant.
 _GENERATED: Final = re.compile(rf"(?:[0-9a-z]+\.)?[0-9a-z]{{{GENERATED_ADDRESS_CHARS}}}")

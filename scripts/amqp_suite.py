@@ -6,8 +6,6 @@ FOLDER is a clone of github.com/pika/pika; this script is made for the commit 21
 the number of the port differs. The exit code is 1 if mq9 fails a test that RabbitMQ passes.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import shutil

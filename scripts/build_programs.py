@@ -3,8 +3,6 @@
 A failure is only printed. The tests that need the program build it again, and fail or are skipped with the reason.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import time

@@ -11,8 +11,6 @@ Each setup needs redis-server, because the tasks of the suite report to it. The 
 so each job runs in a new network namespace (Linux only), with its own servers. The tests mostly wait, so jobs need no cores.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -5,8 +5,6 @@
 Each part is built in a copy of the files that git tracks, so no local file and no earlier build gets into a package.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -8,8 +8,6 @@ server.
 Zensical is the successor of Material for MkDocs, whose development has ended. The pages use none of its own syntax.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -5,8 +5,6 @@
 A generated table is between `<!-- table: NAME -->` and `<!-- end -->`. People write the rest of a page.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import re

@@ -3,8 +3,6 @@
 `make docs` runs this module. A test in tests/deploy detects outdated copies.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -6,8 +6,6 @@ The chart values `broker.settings` and `meta.settings` accept the settings of br
 same names. They do not accept secrets and the settings that the chart sets itself.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Collection, Mapping

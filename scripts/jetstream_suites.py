@@ -11,8 +11,6 @@ The suites use fixed ports, so they run in a new network namespace (Linux only).
 mq9, this is a small substitute, which asks this process to fork a broker: a test does not wait for imports.
 """
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import gc

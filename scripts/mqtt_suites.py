@@ -12,8 +12,6 @@ mosquitto has its default settings. mq9 forbids the one topic that `test_subscri
 keep alive that `test_server_keep_alive` expects.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import subprocess

@@ -4,8 +4,6 @@ python -m scripts.parts times FILE              sum a file of `pytest --times=FI
 python -m scripts.parts types PART [OPTION...]  run mypy on the product's modules in this part
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

@@ -7,8 +7,6 @@ An earlier release would misread a new form, so the feature level, which marks t
 Lines are only added, because old data keeps its forms. If you only rename something, rename its lines too.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import re

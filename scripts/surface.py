@@ -6,16 +6,12 @@ A test compares the list with the code. A new line is an addition. A line that d
 older form too (`mq9/client/data/older_forms.py`), or describe the change in docs/run/upgrading.md.
 """
 
-from __future__ import annotations
-
 import inspect
-import re
-import sys
 from collections.abc import Iterator
 from enum import Enum
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Final, get_type_hints
+from typing import Any, Final, Unpack, get_args, get_origin, get_type_hints
 
 import click
 
@@ -80,7 +76,7 @@ def _signature(thing: Any) -> str:
         if parameter.name in {"self", "cls"}:
             continue
         if parameter.kind is parameter.VAR_KEYWORD:
-            shown += [f"*{option}" for option in _options(thing, parameter)]
+            shown += [f"*{option}" for option in _options(parameter)]
             continue
         default = "" if parameter.default is parameter.empty else f"={_default(parameter.default)}"
         star = "*" if parameter.kind is parameter.KEYWORD_ONLY else ""
@@ -88,11 +84,11 @@ def _signature(thing: Any) -> str:
     return f"({', '.join(shown)})"
 
 
-def _options(thing: Any, parameter: inspect.Parameter) -> list[str]:
+def _options(parameter: inspect.Parameter) -> list[str]:
     """The keys of `**options: Unpack[SendOptions]`."""
-    match = re.fullmatch(r"Unpack\[(\w+)\]", str(parameter.annotation))
-    module = sys.modules[inspect.unwrap(thing).__module__]
-    return sorted(get_type_hints(getattr(module, match[1]))) if match else [parameter.name]
+    if get_origin(parameter.annotation) is not Unpack:
+        return [parameter.name]
+    return sorted(get_type_hints(get_args(parameter.annotation)[0]))
 
 
 def _default(value: object) -> str:

@@ -6,8 +6,6 @@ It needs the package mq9-models, and reads only bench/data/policy/training.txt. 
 same file. Run it after a change of the texts, of `pieces` or of the language model.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from typing import Final

@@ -3,8 +3,6 @@
 `make docs` runs this module. A test in tests/tidy detects outdated copies.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

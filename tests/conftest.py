@@ -14,8 +14,6 @@ All servers listen on free ports of 127.0.0.1. Async tests need the mark `@pytes
 servers must exit with 0, without a traceback in their logs, and all its brokers must become idle (tests/support/idle.py).
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import os

@@ -1,7 +1,5 @@
 """The attacks of all modules in this folder, by name."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from pkgutil import iter_modules
 from typing import Final

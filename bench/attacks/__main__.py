@@ -15,8 +15,6 @@ login before the attack. The column `login` does not include this time, and so s
 DIRECTORY is a checkout of another commit, whose broker is attacked instead.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from pathlib import Path

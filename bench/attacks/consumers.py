@@ -1,7 +1,5 @@
 """Attacks with the consumers of a stream."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Iterator
 from itertools import count, islice, product

@@ -1,7 +1,5 @@
 """Attacks with connections, mailboxes, searches and Kafka groups."""
 
-from __future__ import annotations
-
 import random
 import socket
 import time

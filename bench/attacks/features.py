@@ -1,7 +1,5 @@
 """Attacks with schedules, webhooks, dead letters, uploads and task groups."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Attacks with the sessions, filters, wills and retained messages of MQTT."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from itertools import count

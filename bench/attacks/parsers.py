@@ -1,7 +1,5 @@
 """Requests that are much work for a parser."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from bench.attacks.target import Attack, repeat, request

@@ -1,7 +1,5 @@
 """Runs one attack in a process of its own, and measures another user."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import time

@@ -1,7 +1,5 @@
 """Attacks with JetStream streams: their subjects, sources, batches and schedules."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Iterator
 from itertools import count

@@ -1,7 +1,5 @@
 """The broker that is attacked, and the parts of which attacks consist."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import struct

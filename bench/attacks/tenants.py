@@ -1,7 +1,5 @@
 """One tenant is at its limits, and the measured user is in another tenant."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final

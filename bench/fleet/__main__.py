@@ -9,8 +9,6 @@ but `etcd` follow one start of the fleet. CPU time, memory and writes are sums o
 catalog.py describes the cards and their vectors. The benchmark needs Linux, hnswlib (`make hnsw`), and `etcd` on the PATH.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Running agents on three brokers with three meta nodes: their start, their rest, their return, and the loss of a broker."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import sys

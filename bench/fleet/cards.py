@@ -1,7 +1,5 @@
 """Registered cards on three brokers: their memory, the latency and recall of a search, a failover, and restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import statistics

@@ -5,8 +5,6 @@ need hours for a million cards. So the default model embeds each sentence and wo
 those of its sentences and, with less weight, of the words in its names. The model itself embeds all other texts, such as queries.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import sys

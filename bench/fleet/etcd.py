@@ -4,8 +4,6 @@ As with the Go client of etcd, the agents of a connection share one gRPC stream 
 writes HTTP/2 itself, because grpcio would need a whole core for the keep-alives of 100,000 agents.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import struct

@@ -9,8 +9,6 @@ Figures are the minimum of several rounds, and include the threads of tantivy. A
 searches are complete, which is before the graph is built.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import tempfile

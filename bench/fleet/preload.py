@@ -1,7 +1,5 @@
 """Writes the rows of registered cards into the stores of stopped brokers, several times faster than REGISTER on one machine."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, closing

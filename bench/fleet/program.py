@@ -3,8 +3,6 @@
 It executes each line of its input, `start` or `reconnect`, and then prints this line. It ends with its input.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The CPU time, memory and disk writes of processes, from /proc."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -12,8 +12,6 @@
 The data of the servers is in TMPDIR. bench/README.md has the method.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 

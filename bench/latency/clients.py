@@ -1,7 +1,5 @@
 """The measured clients: a sender and a reader, which use different servers of a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import uuid

@@ -3,8 +3,6 @@
 It has a process of its own, so that its work does not delay the measured clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Measures the rows of the table on one system."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import selectors

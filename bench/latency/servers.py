@@ -1,7 +1,5 @@
 """Starts the systems that the benchmark compares, as one server or as a cluster of three."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Times messages in an open loop, and tasks one at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import struct

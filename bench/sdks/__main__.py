@@ -6,8 +6,6 @@ Each program reads a full mailbox or stream with the defaults of the client, and
 servers write each message to the disk before they confirm it. Printed are medians of the rounds.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from contextlib import ExitStack

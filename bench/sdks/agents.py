@@ -10,8 +10,6 @@ All programs with this name have the same arguments: URL exchange|task NAME COUN
 The mailboxes exist. For each line on its standard input, a program does this COUNT times, and then prints a line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable

@@ -5,8 +5,6 @@ GROUP the new consumer group or durable consumer. The time starts with the first
 the acknowledgement of the last one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

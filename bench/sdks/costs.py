@@ -7,8 +7,6 @@ The programs alternate. `--also` adds another one. Printed are medians.
 `--baseline` adds the programs of another commit, which `git worktree add CHECKOUT COMMIT` provides.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shlex

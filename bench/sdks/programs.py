@@ -1,7 +1,5 @@
 """The programs of this folder: how to build and run each one, and the messages that they read."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The callers, which are the same for all systems. The programs of the peers import only this file and their own libraries."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -11,8 +11,6 @@ A peer that is not installed is left out. They need `pip install restate-sdk hyp
 another --python, and the programs `restate-server` and `temporal`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The callers and the worker for mq9. Arguments: the URL, then `rates SECONDS`, `long STEPS WAITS` or `sleepers COUNT`."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """Finds the systems, and starts their servers on the loopback address, with their data in a directory."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import socket

@@ -5,8 +5,6 @@
 Each figure has new servers, whose data is in TMPDIR. bench/README.md has the method.
 """
 
-from __future__ import annotations
-
 import argparse
 import resource
 

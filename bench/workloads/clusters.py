@@ -1,7 +1,5 @@
 """The workload of clusters: SENDs with three replicas, under a load that grows with the nodes."""
 
-from __future__ import annotations
-
 import tempfile
 from contextlib import ExitStack
 from pathlib import Path

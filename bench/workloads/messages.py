@@ -1,7 +1,5 @@
 """The workloads with messages. Each returns the server's CPU time for one, from SEND to ACK."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A mailbox and a stream behind one interface, for nats-py. In a stream, a tag is a subject."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from abc import ABC, abstractmethod

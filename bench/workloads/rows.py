@@ -1,7 +1,5 @@
 """The rows of the table: what each one measures, and with what it is compared."""
 
-from __future__ import annotations
-
 import statistics
 import sys
 from collections.abc import Callable

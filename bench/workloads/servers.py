@@ -1,7 +1,5 @@
 """Starts one server, connects clients to it, and measures the CPU time of both. Linux only."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """The workloads of the Python client's tasks: live output, typed results and replays."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final

@@ -13,8 +13,6 @@ without it counts as removed only on a broker without OAuth. A stored author of 
 of its latest login (latest_logins.py).
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

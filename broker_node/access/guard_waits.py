@@ -1,7 +1,5 @@
 """Remembers which tasks wait for a guard, so that their status can say so. Nothing is stored."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import dataclass
 from math import inf

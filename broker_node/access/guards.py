@@ -3,8 +3,6 @@
 mailbox/writing/guarding.py writes the questions, and applies the answers.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field

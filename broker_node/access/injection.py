@@ -11,8 +11,6 @@ The text never leaves the process. scripts/train_injection.py writes the weights
 who tries until a text passes.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import textwrap

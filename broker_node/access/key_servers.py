@@ -6,8 +6,6 @@ Each broker downloads the keys itself. If a download fails, the previous keys of
 valid.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field

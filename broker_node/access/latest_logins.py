@@ -7,8 +7,6 @@ Each broker has one row for each user. A row begins with its age, so of two rows
 newer. Brokers and restores merge them by this rule, in any order.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import struct

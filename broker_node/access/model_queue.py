@@ -6,8 +6,6 @@ alternate after each short step. If a user has too much waiting, its oldest requ
 without a verdict, and its line decides what happens to it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import OrderedDict, deque
 from collections.abc import Callable, Generator, Sequence

@@ -7,8 +7,6 @@ Some issuers sign with a new key from the moment at which they publish it. So a 
 unknown key waits for one more load. Anybody can send such tokens, so these loads are limited.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import logging

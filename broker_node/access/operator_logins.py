@@ -6,8 +6,6 @@ another broker, which would not notice the deletion. If the file cannot be read 
 than its absence, they stay.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from pathlib import Path

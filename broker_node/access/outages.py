@@ -3,8 +3,6 @@
 Monitoring needs no login, so these texts contain no name of a tenant.
 """
 
-from __future__ import annotations
-
 from broker_node.access.control import AccessControl
 from broker_node.access.model_queue import ModelQueue
 from mq9.protocol.model_status import ModelState

@@ -3,8 +3,6 @@
 Only the operator chooses these URLs. The proxy is a tunnel, so TLS still verifies their hosts.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from urllib.parse import urlsplit

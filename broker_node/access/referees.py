@@ -4,8 +4,6 @@ This module keeps the open questions and the cached verdicts, and tells a busy r
 is down. Its callers decide what either means for a request. See docs/design/referees.md.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine

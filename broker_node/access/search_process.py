@@ -3,8 +3,6 @@
 A thread would not do: `re`, the codecs and the JSON decoders hold the GIL for a whole call.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import pickle

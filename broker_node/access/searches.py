@@ -28,8 +28,6 @@ requests that need no search themselves.
 docs/design/access.md#long-searches has the limits, and the alternatives that were rejected.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
@@ -38,7 +36,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 from broker_node.access.model_queue import Question, Verdict
 from broker_node.access.search_process import SearchProcess
@@ -51,8 +49,6 @@ from mq9.common.base.shares import RoundRobinQueue, Shares
 from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.policy.readers import Budget, OverBudget
-
-T = TypeVar("T")
 
 # The budget of one check on the event loop: 32 KiB of plain text, or up to 3 ms of other work.
 WORK_ON_LOOP: Final = 64 * 1024
@@ -157,7 +153,7 @@ class PolicyScan:
         self._may_search = may_search
         self._budget = Budget(WORK_ON_LOOP)
 
-    def __call__(self, function: Callable[[bytes], T], content: bytes, /) -> T:
+    def __call__[T](self, function: Callable[[bytes], T], content: bytes, /) -> T:
         """Return `function(content)`, or a placeholder if the request must wait for it."""
         if self.is_closed:
             # A lazy check, such as a generator, would get placeholders that nobody notices.
@@ -182,7 +178,7 @@ class PolicyScan:
         ticket.results[search] = result
         return result
 
-    def _placeholder(self, function: Callable[[bytes], T]) -> T:
+    def _placeholder[T](self, function: Callable[[bytes], T]) -> T:
         self.is_complete = False
         return function(b"")
 
@@ -222,7 +218,7 @@ class Searches:
 
     # --- Checks -----------------------------------------------------------------------------------
 
-    def run_check(
+    def run_check[T](
         self, ticket: SearchTicket | None, lane: Lane, check: Callable[[PolicyScan], T]
     ) -> T:
         """Return the result of a check if all its searches have run. Otherwise raise NotLoaded.
@@ -256,7 +252,7 @@ class Searches:
         """Whether short searches have not used up their slice in this iteration of the loop."""
         return self._used_s < _SLICE_S
 
-    def read_within(self, budget: Budget, function: Callable[[bytes], T], content: bytes) -> T:
+    def read_within[T](self, budget: Budget, function: Callable[[bytes], T], content: bytes) -> T:
         """Run a search on the event loop, or raise OverBudget as soon as it proves to be long."""
         began_s, work_left = self._now_s(), budget.left
         try:
@@ -273,7 +269,7 @@ class Searches:
     def _on_next_iteration(self) -> None:
         self._used_s = 0.0
 
-    def read_now(self, function: Callable[[bytes], T], content: bytes) -> T:
+    def read_now[T](self, function: Callable[[bytes], T], content: bytes) -> T:
         """Run a search of any length for a caller that cannot wait, such as a commit.
 
         The running request may have done this search in advance. Then its result is reused.
@@ -282,7 +278,7 @@ class Searches:
             return cast("T", self._prepared[_Search(function, content)])
         return function(content)
 
-    def read_in_thread(self, function: Callable[[bytes], T], content: bytes) -> T:
+    def read_in_thread[T](self, function: Callable[[bytes], T], content: bytes) -> T:
         """Run a search for a caller on another thread, and block until it has ended.
 
         A long one goes to the child too, because it would hold the GIL, and so stall the loop.

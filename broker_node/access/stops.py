@@ -15,8 +15,6 @@ A stopped activity is checked again only when the access document changes, a `ne
 or a user logs in with other groups.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Iterator, Sequence

@@ -5,8 +5,6 @@ text is one group, because AD FS and others write a list with one element that w
 "Former admins" must not become a member of "admins". Only `scope` and `scp` are defined as words.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 

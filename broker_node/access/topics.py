@@ -10,8 +10,6 @@ The score of a topic adds two views of the sentence vectors, which make differen
 The constants were chosen with the development data of `python -m bench.policy topics`.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Generator
 from typing import Final

@@ -8,8 +8,6 @@ If a signature is from no known key, the registration has a proof with the thumb
 The registry verifies such cards again when a key arrives.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from itertools import chain

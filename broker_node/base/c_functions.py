@@ -1,7 +1,5 @@
 """Tells the operator if the functions of `_loops.c` are missing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from importlib import import_module
 

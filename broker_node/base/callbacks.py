@@ -3,8 +3,6 @@
 coroutines.py turns such a callback into an `await`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from mq9.errors import Mq9Error

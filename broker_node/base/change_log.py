@@ -1,7 +1,5 @@
 """The latest changes of a collection, in memory, for the clients that watch it."""
 
-from __future__ import annotations
-
 from secrets import token_bytes
 from typing import Any, NamedTuple
 

@@ -11,8 +11,6 @@ their result. They cannot await anything of asyncio.
 If the callback is called before the function returns, `wait` and `gather` do not suspend at all.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

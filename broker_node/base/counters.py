@@ -4,8 +4,6 @@ They are plain integers without a lock or a metrics object, so that a message pa
 addition. Each field is a metric.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from dataclasses import dataclass, field

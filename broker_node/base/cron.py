@@ -17,8 +17,6 @@ times of the day, and loses no run to daylight saving time. The search advances 
 expression that never matches cannot stall the broker.
 """
 
-from __future__ import annotations
-
 import calendar
 import re
 from bisect import bisect_left

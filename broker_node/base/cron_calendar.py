@@ -4,8 +4,6 @@ It extends cronsim with the forms of Quartz that it lacks: a seventh field with 
 *moving days* `15W`, `L-2` and `L-2W`, whose number depends on the month.
 """
 
-from __future__ import annotations
-
 import calendar
 import re
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The published v1 SDK uses it. The first command that only one dialect has decide
 client.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final
 

@@ -7,13 +7,9 @@ The tests check these attributes after every test (tests/support/idle.py), and s
 running broker does no work for this.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum, auto
-from typing import Final, TypeVar
-
-Kind = TypeVar("Kind", bound=type)
+from typing import Final
 
 
 class Scope(Enum):
@@ -33,7 +29,7 @@ REGISTERED: Final[dict[type, dict[Scope, list[str]]]] = {}  # the names of the a
 on_registered: Final[list[Callable[[type], None]]] = []
 
 
-def holds(
+def holds[Kind: type](
     *,
     for_requests: str = "",
     for_clients: str = "",

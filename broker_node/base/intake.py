@@ -17,8 +17,6 @@ The limit on the work in progress stays between 1 and 4 MiB, and each message co
 its size. Above 64 MiB, the broker reads from no client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable

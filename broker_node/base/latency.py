@@ -15,8 +15,6 @@ also delays clients whose requests are not timed, and those that have given up.
 The log gets no payload, address or subject: only commands, slots and the names of brokers.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter, deque

@@ -4,20 +4,17 @@ Requests of one *kind* can get the same messages. So if the first one finds noth
 the others in one step, however many idle workers they belong to.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from heapq import heapify, heappop, heappush
 from itertools import count
-from typing import Final, Generic, TypeVar
+from typing import Final
 
-T = TypeVar("T", bound=Hashable)
 Kind = tuple[Hashable, ...]  # Its first field is the name of the request's group.
 _EARLY: Final = -(1 << 62)  # Added to a position, it puts it before all ordinary ones.
 
 
-class Line(Generic[T]):
+class Line[T: Hashable]:
     """Gives each request a position, which it keeps while it steps out of the line."""
 
     def __init__(self, kind_of: Callable[[T], Kind]) -> None:

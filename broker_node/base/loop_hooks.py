@@ -1,7 +1,5 @@
 """The part of an event loop that the broker uses. A test can implement it, and run it by hand."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -8,14 +8,12 @@ Most functions handle only the usual case. They stop before the first message th
 the caller continues with that one. A few exist only in C, and their version here stops at once.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from itertools import zip_longest
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 from zlib import crc32
 
 from msgspec import msgpack
@@ -25,8 +23,6 @@ from mq9.nats.frames import Publish, Sent
 from mq9.protocol import headers
 from mq9.protocol.message import Fetched, StoredMessage
 from mq9.protocol.priority import NORMAL
-
-Box = TypeVar("Box")  # a mailbox
 
 # The groups are: H, subject, reply, size, second size. In an HPUB without a reply subject, the
 # reply group contains the first size.
@@ -188,7 +184,7 @@ def pack_messages(
     return size
 
 
-def stage_part(
+def stage_part[Box](
     burst: Sequence[Sent],
     routes: tuple[Callable[[bytes], object], object],
     ids: tuple[Callable[[Any, bytes], dict[int, bytes] | None], int],
@@ -473,11 +469,10 @@ class SubjectState(SubjectCounters, Protocol):
     removed: set[int]
 
 
-State = TypeVar("State", bound=SubjectState)
 Messages = dict[int, StoredMessage]  # by sequence
 
 
-def stage_messages(
+def stage_messages[State: SubjectState](
     states: dict[bytes, State],
     messages: list[StoredMessage],
     first: int,
@@ -492,7 +487,7 @@ def stage_messages(
     return 0
 
 
-def settle_messages(
+def settle_messages[State: SubjectState](
     states: dict[bytes, State], staged: Messages, messages: Messages, is_added: bool
 ) -> int:
     """Update the states of subjects after new messages, or a `Removal`, have become durable.

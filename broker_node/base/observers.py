@@ -4,8 +4,6 @@ The tests use this to check that a broker keeps nothing of finished requests, or
 have gone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -12,8 +12,6 @@ hardly delay those of others. Each user also has a share of the places for unfin
 The *owner* of a scan is the id of its connection.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import OrderedDict, deque
 from collections.abc import Callable, Generator

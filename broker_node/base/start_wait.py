@@ -6,19 +6,16 @@ A restart would not help such a broker. So it logs the reason, shows it on its m
 ends only when it is stopped. See docs/design/deployment.md#readiness.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from mq9.common.base.clock import Clock
 from mq9.errors import UnavailableError, error
 
 log = logging.getLogger("mq9.server")
 
-T = TypeVar("T")
 PAUSE_S: Final = 0.5  # between two attempts
 LOG_S: Final = 15.0  # between two lines of the log
 
@@ -43,7 +40,7 @@ class StartWait:
         self._log_due_s = float("-inf")
         self._scope: asyncio.Timeout | None = None  # of the running `until`
 
-    async def until(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def until[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Repeat `attempt` until it succeeds, and return its result.
 
         Raises its errors other than UNAVAILABLE and `Postponed`, and UNAVAILABLE after `stop`.
@@ -59,7 +56,7 @@ class StartWait:
         finally:
             self._scope = None
 
-    async def _repeat(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def _repeat[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         while True:
             try:
                 return await attempt()

@@ -3,8 +3,6 @@
 One event can cause thousands of such steps. See docs/design/core.md#time-slices.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -4,8 +4,6 @@ Commands are not listed here: the broker replies to an unknown command with a JS
 use the complete subject of a message or a subscription.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from mq9.protocol.address import HIDDEN, hide_owner_tokens, split_token

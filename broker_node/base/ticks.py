@@ -5,8 +5,6 @@ The loop wakes every LOOP_TICK_S anyway, to measure its lag (latency.py). So the
 timers end at the same moments.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from mq9.common.config.limits import LOOP_TICK_S

@@ -8,8 +8,6 @@ Removing an entry from the middle of a heap is slow. So a cancelled timer stays 
 call, until it reaches the top or cancelled timers are half of the heap.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import logging

@@ -5,8 +5,6 @@ nothing of OpenTelemetry, which saves 100 ms at its start. That is why the impor
 functions.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

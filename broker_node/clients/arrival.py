@@ -3,8 +3,6 @@
 See docs/design/deployment.md#load-balancers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -9,8 +9,6 @@ is ASCII. Every parser skips the tab, and it tells such a header from that of a 
 messages are recognized only by their `mqtt-qos`, `amqp-` or `kafka-` lines.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64encode

@@ -9,8 +9,6 @@ it guess slowly. A program that does not wait learns the same from the missing r
 random secret protects against that.
 """
 
-from __future__ import annotations
-
 import hmac
 import logging
 import secrets

@@ -21,15 +21,13 @@ are four reasons to pause, and each has its own way back to `resume`:
 `resume` does nothing while any reason remains, so a caller need not know about the others.
 """
 
-from __future__ import annotations
-
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from broker_node.access.control import ClientAccess
 from broker_node.access.rules.identities import PendingLogin
@@ -49,7 +47,6 @@ if TYPE_CHECKING:
     from broker_node.clients.host import SessionBroker, SessionHost
 
 log = logging.getLogger("mq9.clients")
-F = TypeVar("F")  # a frame, or a burst of them
 
 # The interval between signs of life to a client that is slowed down. It is shorter than the time
 # after which any client gives up.
@@ -71,8 +68,8 @@ class Refusal(Enum):
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class BaseSession(ABC, Generic[F]):
-    """The state of one connection, as the `ConnectionManager` sees it."""
+class BaseSession[F](ABC):
+    """The state of one connection, as `ConnectionManager` sees it. `F` is a frame or a burst."""
 
     protocol: ClassVar[str] = "nats"
     # Whether the protocol's clients process replies that arrive together with the end of the
@@ -186,13 +183,13 @@ class BaseSession(ABC, Generic[F]):
         """Return what the client gets instead of the greeting if the broker rejects it."""
         return b""
 
-    def send_info(self) -> None:  # only NATS has INFO
+    def send_info(self) -> None:  # noqa: B027  # only NATS has INFO
         """Tell the client that INFO has changed."""
 
-    def show_life(self) -> None:  # only NATS clients take a delay of seconds for a dead broker
+    def show_life(self) -> None:  # noqa: B027  # only NATS clients take a delay of seconds for a dead broker
         """Show that the broker is alive, while the client's pings wait behind its other input."""
 
-    def on_tls_established(self) -> None:  # only NATS begins without TLS
+    def on_tls_established(self) -> None:  # noqa: B027  # only NATS begins without TLS
         """Note that the TLS handshake after INFO is done."""
 
     # --- Input ------------------------------------------------------------------------------------

@@ -1,7 +1,5 @@
 """The options of CONNECT. All are optional, unknown ones are ignored, and null means absent."""
 
-from __future__ import annotations
-
 import msgspec
 
 from mq9.common.files.json_depth import shallow

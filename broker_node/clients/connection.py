@@ -22,8 +22,6 @@ The imports go one way: `manager` -> `session` -> `connection`. The protocols be
 connection uses of the other two.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import logging

@@ -8,8 +8,6 @@ This INFO has the load balancer in `client_ip`. The session takes over its id an
 connection that stays silent for 3 s, the minimum of the specification, is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

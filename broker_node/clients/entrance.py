@@ -8,8 +8,6 @@ the cause, since only then can a library show it; Kafka has no field for it. A m
 closes the connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -5,8 +5,6 @@ loop. So each check leaves an *allowance*, the distance to the limit. Connection
 that may stay in a buffer, and the next check happens only when these exceed the allowance.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING

@@ -18,8 +18,6 @@ arrive too late. After stage 4, the broker closes in 1 s, or in 0.25 s if the cl
 output for Kafka and HTTP is not held back, and they close 0.25 s after the last reply.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """What sessions use of the connection manager and of the broker."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Protocol
 

@@ -9,8 +9,6 @@ So a client with little input gets a slice in every iteration, however many conn
 A user that is alone on the broker does not wait for anybody.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Protocol
 

@@ -5,13 +5,11 @@ that stops closes them in the same way, but first serves them for a while. grace
 the moment for each client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Collection
-from typing import Final, TypeVar
+from typing import Final
 
 from broker_node.clients.base_session import AnySession
 from broker_node.clients.graceful_close import IDLE_S, REPLY_S, WAIT_S, GracefulClose
@@ -19,14 +17,13 @@ from broker_node.clients.manager import ConnectionManager
 from mq9.common.config.settings import FIELDS, Settings
 
 log = logging.getLogger("mq9.clients")
-T = TypeVar("T")
 
 CLOSE_INTERVAL_S_MAX: Final = 0.25  # between two clients of a lame duck, however few there are
 # Many clients close in groups, because each wait takes about a millisecond.
 CLOSE_INTERVAL_S_MIN: Final = 0.01
 
 
-def closing_groups(clients: Collection[T], whole_s: float) -> tuple[float, list[list[T]]]:
+def closing_groups[T](clients: Collection[T], whole_s: float) -> tuple[float, list[list[T]]]:
     """Return the seconds between two groups of clients, and the groups that close together.
 
     The closes are spread over up to `whole_s`, so that the other servers do not get all clients at

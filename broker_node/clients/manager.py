@@ -11,8 +11,6 @@ others keep open. So a new connection evicts one that has not logged in (`_make_
 rejected only if authenticated clients have all places.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Mapping

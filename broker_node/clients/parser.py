@@ -19,8 +19,6 @@ The first frame must be CONNECT. Before it, the parser buffers at most one contr
 has a higher limit than the others, because it may contain an access token.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ next protocol. So a `Prelude` takes the socket away from its transport, works on
 then gives it a new transport.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

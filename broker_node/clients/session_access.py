@@ -1,7 +1,5 @@
 """What the client of one session may publish and subscribe to, and until when."""
 
-from __future__ import annotations
-
 import math
 import secrets
 from collections.abc import Callable

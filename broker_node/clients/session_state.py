@@ -5,8 +5,6 @@ Its format needs no version, because the workers of a server have the same relea
 
 # ruff: noqa: SLF001  # this module copies the fields of a session
 
-from __future__ import annotations
-
 import msgspec
 
 from broker_node.access.rules.principal import Identity

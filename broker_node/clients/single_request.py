@@ -5,8 +5,6 @@ quotas, limits and the audit log need no code here. A `Port` would not do, becau
 the login, and does not count as a connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Any, Final, cast

@@ -3,8 +3,6 @@
 See docs/design/cluster.md#socket-passing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shutil

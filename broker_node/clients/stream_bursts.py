@@ -1,7 +1,5 @@
 """Divides the publications of a JetStream client into bursts and single messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from mq9.nats.frames import Publish

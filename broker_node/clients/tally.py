@@ -3,8 +3,6 @@
 cluster/routing/connection_moves.py decides from this whether, and when, the connection moves.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Protocol

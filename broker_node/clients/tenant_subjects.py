@@ -5,8 +5,6 @@ message or a subscription enters the router, and removes it on delivery. See
 docs/design/access.md#tenants.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.base.subjects import INBOX_PREFIX

@@ -1,7 +1,5 @@
 """The TLS context of the client listeners, made from the settings."""
 
-from __future__ import annotations
-
 import ssl
 
 from mq9.common.config.settings import Settings

@@ -3,8 +3,6 @@
 NATS does so only with --tls-first. Otherwise its clients first get INFO in clear text.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

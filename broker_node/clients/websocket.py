@@ -11,8 +11,6 @@ this machine, so a host name counts as this host only if it is in the settings. 
 not browsers send no Origin, and may connect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import http
 import logging

@@ -1,7 +1,5 @@
 """What an extension (broker_node/dispatch/extension.py) can do in a cluster."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from broker_node.dispatch.extension import Extension

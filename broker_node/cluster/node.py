@@ -15,8 +15,6 @@ parts. It is also their `ClusterView` (view.py). Its life has these steps:
     await node.leave()            lets other brokers lead the slots
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

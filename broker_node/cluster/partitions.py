@@ -5,8 +5,6 @@ shard, which hands the shard over to a broker with an intact copy. Until there i
 part of the data stays available.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection
 from functools import partial

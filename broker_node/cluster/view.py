@@ -1,7 +1,5 @@
 """What a broker knows of its cluster: the leader of each slot, and the links to other brokers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 

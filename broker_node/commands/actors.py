@@ -1,7 +1,5 @@
 """Who has changed a task, and whether a request still concerns the task that its sender saw."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

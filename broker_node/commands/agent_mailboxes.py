@@ -15,8 +15,6 @@ instead, so the sender keeps the message. As soon as the mailbox exists, the com
 that still wait for their lookup run in their order, because later ones would overtake them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from broker_node.access.rules.principal import NO_ACCOUNT, Principal

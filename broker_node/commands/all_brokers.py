@@ -3,8 +3,6 @@
 The `Cluster` (dispatch/cluster_interface.py) provides these interfaces, also on a single server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

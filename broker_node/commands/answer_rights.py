@@ -1,7 +1,5 @@
 """Tells a client in advance that it may not answer a question, so that it offers no form."""
 
-from __future__ import annotations
-
 from broker_node.access.control import Need
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox

@@ -9,8 +9,6 @@ A hostile client must not be able to fill the log. So each network gets a limite
 in a minute, and one event then says how many were omitted.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Collection
 from typing import Final

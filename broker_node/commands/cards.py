@@ -5,8 +5,6 @@ wait for a review, so the action `quarantine` rejects it. The action `tag` adds 
 `policy_tags`.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

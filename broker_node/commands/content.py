@@ -10,8 +10,6 @@ They run on the leader of the mailbox, and only if the access document has `chec
 below is such a line. See docs/design/access.md#content-policy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final

@@ -1,15 +1,10 @@
 """Cursors carry the state of a search from one request to the next, so a broker keeps none."""
 
-from __future__ import annotations
-
 import base64
-from typing import TypeVar
 
 import msgspec
 
 from mq9.errors import error
-
-Cursor = TypeVar("Cursor", bound=msgspec.Struct)
 
 
 def encode_cursor(cursor: msgspec.Struct) -> str:
@@ -17,7 +12,7 @@ def encode_cursor(cursor: msgspec.Struct) -> str:
     return base64.urlsafe_b64encode(msgspec.msgpack.encode(cursor)).decode()
 
 
-def decode_cursor(after: str | None, first: Cursor) -> Cursor:
+def decode_cursor[Cursor: msgspec.Struct](after: str | None, first: Cursor) -> Cursor:
     """Return the cursor in `after`, or `first` if there is none. Raises INVALID_REQUEST."""
     if not after:
         return first

@@ -1,7 +1,5 @@
 """Parses the delay id and the new due time in the commands for delayed messages and tasks."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

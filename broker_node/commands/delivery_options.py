@@ -1,7 +1,5 @@
 """The options of MAILBOX.CREATE and MAILBOX.UPDATE that control the delivery of messages."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """Who gets the text of an exception. All others get what mailbox/tasks/redaction.py leaves."""
 
-from __future__ import annotations
-
 from broker_node.access.control import Need
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox

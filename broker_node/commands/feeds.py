@@ -5,8 +5,6 @@ without a deadline, and its lease lasts as long as possible. No NATS client can 
 its subject does not begin with `$mq9.AI.`.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

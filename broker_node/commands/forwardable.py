@@ -1,7 +1,5 @@
 """Requests that a broker can forward to the broker that serves their slot."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, Protocol
 

@@ -18,8 +18,6 @@ leads the mailbox, it later checks the content, and the messages that follow at 
 client may have disconnected.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from math import inf
 from typing import Final

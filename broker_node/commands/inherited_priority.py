@@ -3,8 +3,6 @@
 The broker does this, so that the option passes through workers of any language and release.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

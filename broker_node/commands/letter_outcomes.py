@@ -1,7 +1,5 @@
 """Deletes a message for a client, and tells later who has removed a dead letter (`outcomes_of`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final

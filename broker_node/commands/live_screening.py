@@ -10,8 +10,6 @@ Texts are searched as readers join them: all plain text together, and that of ea
 Each built-in kind has an expression for its beginnings, so ordinary text is not delayed.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ compared, because it began with the first CREATE, and neither is the description
 effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Encodes the messages of a JSON reply in steps, because a thousand take milliseconds."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

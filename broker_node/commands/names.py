@@ -11,8 +11,6 @@ does, so that no later client can divert the mail. These have a claim:
 docs/design/routing.md#names has the reasons.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Protocol

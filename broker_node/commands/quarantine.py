@@ -4,8 +4,6 @@ The quarantine is a mailbox, which is created with its first message. A repeated
 from the policy, because it stores nothing, and must get the reply of its first run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Protocol

@@ -10,8 +10,6 @@ The *beginning* of an object is its first bytes, which the content policy reads.
 that keeps an object for a message or a task.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import partial

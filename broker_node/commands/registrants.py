@@ -1,7 +1,5 @@
 """Collects what the registry must know about the client that changes an agent."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from hashlib import blake2s
 from typing import Final

@@ -4,8 +4,6 @@ A client can send again as soon as it has the error. So a rejected message must 
 less than a stored one, and these messages share one error reply without a `Request` each.
 """
 
-from __future__ import annotations
-
 from broker_node.commands.request import Permission, RequestBurst, Route, id_owner
 from broker_node.mailbox.model import Mailbox
 from broker_node.partitions.partition import Partition

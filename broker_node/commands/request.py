@@ -9,8 +9,6 @@ socket, a frame or a transaction. It may read uncommitted state, because the rep
 that state is committed: see `Effect`.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -4,8 +4,6 @@ The handler passes its reply to `Request.record`, which stores it in the commit 
 repetition gets this reply, and does not reach the handler. See docs/design/replies.md.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from broker_node.commands.request import Request, id_owner

@@ -1,7 +1,5 @@
 """Computes the slot of a request: the slot that its mailbox or agent belongs to."""
 
-from __future__ import annotations
-
 import secrets
 from typing import Final
 

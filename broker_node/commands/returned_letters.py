@@ -5,8 +5,6 @@ Such an item gets its audience (mailbox/operations/returns.py). For the group of
 commit also deletes the letter, so that no crash can leave it behind.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """Keeps a request from overtaking one of its user that waits for a search (access/searches.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """Converts the payload and the headers of an item of `sends` from JSON to their NATS form."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import re

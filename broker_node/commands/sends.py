@@ -11,8 +11,6 @@ they are a chain of callbacks:
 5. The admitted messages become transfers, which mailbox/operations/sends.py stages with the change.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -3,8 +3,6 @@
 A new task gets the signal in the commit that opens it.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from functools import partial
 from typing import Any, Final

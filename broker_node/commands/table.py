@@ -6,8 +6,6 @@ permission that it needs, and whether a broker may repeat it. `Command` in reque
 columns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Finds the task that a subject names, either by its id or by the msg_id of its caller."""
 
-from __future__ import annotations
-
 from typing import Final
 from urllib.parse import unquote_to_bytes
 

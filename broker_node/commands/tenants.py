@@ -7,8 +7,6 @@ The translation happens before the gate, on the broker of the client. It decides
 grants keep tenants apart. An invalid body stays as it is, so that its handler rejects it.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b32encode
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 docs/design/access.md#visibility has the rules and their reasons.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

@@ -14,8 +14,6 @@ second, and checks its grants again. A connection that moves or drains gets UNAV
 waiting requests, and repeats them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -10,8 +10,6 @@
 docs/design/mailboxes.md#windows explains the protocol.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final, Protocol
 

@@ -12,8 +12,6 @@ Before you add a name, look for an operation that the core or `Port` could offer
 tests/tidy/test_imports.py rejects each other import, and each name that no extension uses.
 """
 
-from __future__ import annotations
-
 from broker_node.access.control import AccessControl, ClientAccess, Need
 from broker_node.access.guards import GuardTicket
 from broker_node.access.operator_logins import identity_for_relay

@@ -1,7 +1,5 @@
 """What the core exports for requests between brokers. A single broker never imports this module."""
 
-from __future__ import annotations
-
 from broker_node.cluster.membership.isolation import IsolationDetector
 from broker_node.cluster.pubsub.interest import CONGESTED_RETRY_S, InterestExchange, RemoteSub
 from broker_node.cluster.pubsub.router import ClusterRouter

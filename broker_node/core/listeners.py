@@ -1,7 +1,5 @@
 """What the core exports for a protocol with a port of its own."""
 
-from __future__ import annotations
-
 import asyncio
 
 from broker_node.base.intake import Usage

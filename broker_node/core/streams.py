@@ -3,8 +3,6 @@
 JetStream writes and reads the rows of its messages itself, with the loops in C.
 """
 
-from __future__ import annotations
-
 from broker_node.base.loops import (
     PLAIN_RECORD_BYTES,
     Parts,

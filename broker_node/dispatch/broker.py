@@ -27,8 +27,6 @@ client may use at any time and with any message. A hit in that cache therefore r
 permission check for the subject, and batch steps take only such subjects.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Mapping, Sequence

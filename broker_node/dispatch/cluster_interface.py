@@ -1,7 +1,5 @@
 """The interface through which the broker uses its cluster, or its stand-in on a single server."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Protocol
 

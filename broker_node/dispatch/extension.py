@@ -9,8 +9,6 @@ installed.py lists the extensions. Every broker has all of them, even if their p
 because it may become the leader of their rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, ClassVar, Protocol
 

@@ -1,7 +1,5 @@
 """The extensions of one broker, and the events that the broker passes to them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from broker_node.base.subjects import COMMAND_PREFIX

@@ -4,8 +4,6 @@ Each tick checks the free space, deletes history if the disk needs space, and le
 reclaim expired data and archive old messages.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

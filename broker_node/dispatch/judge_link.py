@@ -1,7 +1,5 @@
 """Connects the judge of routing to the settings, the registry and the tenants of a broker."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from broker_node.access.referees import Referee, RefereeLink, Role

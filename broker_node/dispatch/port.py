@@ -18,13 +18,11 @@ A `done` callback is called once, immediately or later, with an error or a value
 raise the error instead, and run with or without asyncio (base/coroutines.py).
 """
 
-from __future__ import annotations
-
 import itertools
 import secrets
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -55,8 +53,7 @@ from mq9.protocol.message import Fetched
 if TYPE_CHECKING:
     from broker_node.dispatch.broker import Broker
 
-T = TypeVar("T")
-Result = Callable[[T | Mq9Error], None]
+type Result[T] = Callable[[T | Mq9Error], None]
 Replied = Callable[[bytes, bytes], None]  # gets the header and the payload of a reply
 
 
@@ -182,7 +179,7 @@ class Port(NullClient):
         """
         return MailboxReader(self._broker, self, address, group, is_own=is_own)
 
-    def call(self, command: bytes, body: object, kind: type[T], done: Result[T]) -> None:
+    def call[T](self, command: bytes, body: object, kind: type[T], done: Result[T]) -> None:
         """Run a command that has one reply, such as `MAILBOX.INFO.orders`.
 
         The reply is decoded as `kind`, which needs only the fields that `done` reads.
@@ -193,7 +190,7 @@ class Port(NullClient):
 
         self.relay(command, b"", msgspec.json.encode(body), on_reply)
 
-    async def result_of(self, command: bytes, body: object, kind: type[T]) -> T:
+    async def result_of[T](self, command: bytes, body: object, kind: type[T]) -> T:
         """Run a command as `call` does, and return its decoded reply. Raises its error."""
         result: T = await wait(self.call, command, body, kind)
         return result

@@ -4,8 +4,6 @@ A referee is an agent, and its mailbox can be on any broker. The broker asks wit
 the operator has named the referee, so callers need no grant.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing, suppress
 from itertools import count

@@ -1,7 +1,5 @@
 """The `Cluster` of a single server: everything is local, and nothing is forwarded."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, Protocol
 

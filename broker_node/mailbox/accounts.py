@@ -11,8 +11,6 @@ An account with a quota is limited by that. One without a quota gets a share of 
 accounts leave (mq9/common/base/shares.py).
 """
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Callable

@@ -9,8 +9,6 @@ Each leader reports the sizes of its logs in its status, at most once a second, 
 compute the same size.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import Final

@@ -19,8 +19,6 @@ An event is first in `AuditLog._events`. Its log becomes *due* when the open bat
 `write` makes the rows when the batch closes, and readers see them when the commit has returned.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections import deque
@@ -28,7 +26,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from math import inf
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -53,8 +51,6 @@ from mq9.errors import Mq9Error, StorageError
 from mq9.nats.frames import Sent
 from mq9.protocol.message import Fetched
 from mq9.protocol.task_names import task_digest
-
-T = TypeVar("T")
 
 IdRange = tuple[int, int]  # the first and the last of consecutive message ids
 
@@ -186,7 +182,7 @@ class AuditLog:
 
     # --- Requests ---------------------------------------------------------------------------------
 
-    def run(self, request: Audited, step: Callable[..., T], *args: Any) -> T:
+    def run[T](self, request: Audited, step: Callable[..., T], *args: Any) -> T:
         """Call `step` of a request. If it stages a change, add the event to the same commit.
 
         Calls can be nested, so the state of the outer request is restored afterwards.
@@ -223,7 +219,7 @@ class AuditLog:
         self._last_id = mailbox.last_id
         self._staged_bytes = self._backend.commit.batch.bytes_staged
 
-    def bind(self, step: Callable[..., T]) -> Callable[..., T]:
+    def bind[T](self, step: Callable[..., T]) -> Callable[..., T]:
         """Return a function that runs `step` later, as a part of the current request."""
         request, mailbox = self._request, self._mailbox
         if request is None:

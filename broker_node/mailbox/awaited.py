@@ -4,8 +4,6 @@ In a cluster, that answer takes time, and work for an existing mailbox does not 
 creates the mailbox resumes all that wait for it, or later requests would overtake them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 Resume = Callable[[], None]

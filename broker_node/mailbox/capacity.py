@@ -17,8 +17,6 @@ A task that was accepted must be able to finish, so its work may exceed the limi
 Beyond the overdraft, `MessageWriter.check_floor` asks `is_above_floor`.
 """
 
-from __future__ import annotations
-
 from broker_node.mailbox.host import PartitionHost
 from broker_node.mailbox.model import Mailbox, StorageBackend
 from broker_node.mailbox.quota_use import Fill

@@ -3,8 +3,6 @@
 A busy broker does this all the time, so one line covers all deletions of an interval.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter

@@ -27,8 +27,6 @@ history goes. So from halfway between the watermark and the level of rule 2, a r
 gets two parts a second. A copy that waits for a full disk counts as refused data.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 A busy broker does this all the time, so each kind has at most one line in an interval.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter

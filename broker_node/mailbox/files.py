@@ -25,8 +25,6 @@ The count must not reach 0 while a link exists anywhere. Two rules ensure this:
 A method that stages a change needs an atomic block around it and the change of the owner.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Iterable
 from typing import Final

@@ -13,8 +13,6 @@ The row is then checked hourly. Only an agent that had the address before the re
 settings. A later one could otherwise send its dead letters to a stranger.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """What the partitions of a broker share, and the part of the broker that they call."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol

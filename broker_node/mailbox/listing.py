@@ -1,7 +1,5 @@
 """The types for listing mailboxes: the request for a page, and the index of the public ones."""
 
-from __future__ import annotations
-
 import unicodedata
 from collections import defaultdict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The parts of a `Mailbox` in memory that only a few modules use. Each class names its owners."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING

@@ -10,8 +10,6 @@ such rows are assumed to exist. Then the store is searched, and the time is exte
 there are none. With 0, the store is not searched again.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from typing import Final

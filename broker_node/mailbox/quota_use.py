@@ -10,8 +10,6 @@ A change is noticeable from a sixteenth of the remaining capacity on. When a lin
 connections of that broker stop counting, and its mailboxes count until others lead them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from math import inf

@@ -9,8 +9,6 @@ the key of its encryption both derive from the request, which is not stored.
 See docs/design/replies.md.
 """
 
-from __future__ import annotations
-
 import secrets
 from dataclasses import dataclass
 from hashlib import blake2b

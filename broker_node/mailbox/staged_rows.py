@@ -5,8 +5,6 @@ The store returns only what has been committed. So `stage_rows` also keeps each 
 delayed messages use this, among others.
 """
 
-from __future__ import annotations
-
 from broker_node.mailbox.model import Mailbox
 from broker_node.storage.interface import Table
 from mq9.errors import Mq9Error

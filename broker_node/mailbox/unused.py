@@ -7,8 +7,6 @@ changes in the commit of what it counts. See docs/design/mailboxes.md#files.
 MAILBOX.PURGE removes such uploads and groups by kind, because their ids are secret.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

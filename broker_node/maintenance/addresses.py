@@ -1,7 +1,5 @@
 """Finds where a cluster stores the mailbox that an operator has named."""
 
-from __future__ import annotations
-
 from broker_node.storage.layout import SEQUENCE_BITS, id_in_address, slot_of
 
 

@@ -8,8 +8,6 @@
 The last two copy one moment of the whole cluster (backup_moment.py).
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

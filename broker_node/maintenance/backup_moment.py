@@ -17,8 +17,6 @@ A part on another machine is a process `mq9 backup --part`. It gets each step as
 replies with one.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 import time

@@ -4,8 +4,6 @@ To *hold* data is to keep one state of it readable while its server continues (`
 broker pauses only until all parts hold their data, and the slow copy follows afterwards.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

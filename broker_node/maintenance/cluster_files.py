@@ -10,8 +10,6 @@ Both `mq9 cluster up` and `mq9 server --workers` use this layout:
     DIR/NAME, NAME.log   The data and the log of each process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

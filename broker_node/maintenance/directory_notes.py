@@ -1,7 +1,5 @@
 """The small files beside a store that a backup needs: those about its ACL and its archive."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterable
 from pathlib import Path

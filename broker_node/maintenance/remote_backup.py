@@ -4,8 +4,6 @@ The user's commands reach the machines, for example with ssh or kubectl. This mo
 the server's packages.
 """
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 broker_node/storage/repair.py does the work, but cannot know which mailboxes assign their own ids.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 

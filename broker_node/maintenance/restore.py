@@ -4,8 +4,6 @@ A restore *marks* the data of each broker, so that new messages do not get the i
 were sent after the backup. restore_merge.py has the variant that writes a single server's data.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Finds the archives that belong to the original of a restored copy. See archive_owner.py."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

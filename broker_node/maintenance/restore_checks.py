@@ -8,8 +8,6 @@ Raft entries that the meta node has not applied count too. A missing or corrupt 
 if no other has its data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from broker_node.restoration.slot_copies import NO_COPY, BrokerDisk, Copy

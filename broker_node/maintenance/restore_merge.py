@@ -5,8 +5,6 @@ restore_checks.py decides whether that is enough. The file is then rewritten in 
 server, and moved into place (docs/design/storage.md#merged-restore).
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from contextlib import closing, suppress

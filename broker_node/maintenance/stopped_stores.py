@@ -3,8 +3,6 @@
 A running broker has locked its directory, and the store then raises STORAGE_FAILED.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path

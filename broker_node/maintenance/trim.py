@@ -4,8 +4,6 @@ The file of a stopped server is trimmed in this process. A running server is ask
 file, which it deletes when it has finished.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`mq9 verify`: checks a backup or the data directory of a stopped server. Changes nothing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 # If the packages of the server are missing, this import fails before any result is printed.

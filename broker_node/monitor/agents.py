@@ -4,8 +4,6 @@ The requests are those of Agentic Resource Discovery (ARD) 0.91, and docs/refere
 describes them. A search is an AGENT.DISCOVER of the client that sent the HTTP request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Mapping

@@ -4,8 +4,6 @@ A broker with a monitoring port asks all brokers for their state every few secon
 console is open or not. The results are the list of brokers in /backlogz, and the history.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial

@@ -5,8 +5,6 @@ quotas and limits need no code here. Only the WebSocket handshake is different: 
 web pages only from itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import binascii
@@ -14,7 +12,7 @@ import os
 import socket
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
 import msgspec
@@ -33,7 +31,6 @@ if TYPE_CHECKING:
     from broker_node.monitor.cluster_pages import ClusterPages
     from broker_node.monitor.pages import Server
 
-_Body = TypeVar("_Body")
 
 FILES: Final = Path(__file__).with_name("console")
 # The browser runs only the scripts of this port, and sends nothing to other hosts.
@@ -112,8 +109,8 @@ def _provider_routes(server: Server) -> list[web.RouteDef]:
         return []
     provider = Provider(server.clients.settings, server.broker.clock, verifier)
 
-    def route(
-        step: str, kind: type[_Body], run: Callable[[_Body], Awaitable[dict[str, Any]]]
+    def route[Body](
+        step: str, kind: type[Body], run: Callable[[Body], Awaitable[dict[str, Any]]]
     ) -> web.RouteDef:
         decoder = msgspec.json.Decoder(kind)
 

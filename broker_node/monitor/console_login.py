@@ -7,13 +7,11 @@ CORS, the page may still connect to its own port alone, and a client secret stay
 Nothing here admits a user. The page sends its token in CONNECT, and `access/oauth.py` verifies it.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import logging
 import secrets
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlencode, urlsplit
 
 import aiohttp
@@ -36,7 +34,6 @@ _REASON_CHARS_MAX: Final = 300  # of the provider's own words
 _TIMEOUT_S: Final = 12.0
 # Servers refuse longer URLs, as with many groups. Without the hint, a provider may ask to confirm.
 _HINT_CHARS_MAX: Final = 6000
-_Reply = TypeVar("_Reply")
 
 
 class Start(msgspec.Struct):
@@ -326,7 +323,7 @@ async def _call(
     return reply.status, body
 
 
-def _decoded(url: str, status: int, body: bytes, kind: type[_Reply]) -> _Reply:
+def _decoded[Reply](url: str, status: int, body: bytes, kind: type[Reply]) -> Reply:
     try:
         return msgspec.json.decode(shallow(body), type=kind)
     except ValueError, msgspec.MsgspecError:

@@ -4,8 +4,6 @@ This names the texts that stay, so a new field is hidden until somebody lists it
 always stay: probes and `mq9 check` need no login.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final
 

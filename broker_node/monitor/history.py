@@ -7,8 +7,6 @@ multiples of their length. So all brokers have the same intervals, and one that 
 take those that it has missed from the others.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple

@@ -4,8 +4,6 @@ By default, only localhost can reach it. If the broker has tenants, names need a
 reads the pages below its own path, where each needs a login, so a proxy can publish it alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Final

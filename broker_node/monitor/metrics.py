@@ -5,8 +5,6 @@ The collector reads the counters at each scrape, so that a message pays nothing 
 No label contains a mail address, a subject or a client, because their number has no limit.
 """
 
-from __future__ import annotations
-
 import platform
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path

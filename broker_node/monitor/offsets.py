@@ -5,8 +5,6 @@ are asked for them.
 See docs/design/meta-service.md#offsets.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress

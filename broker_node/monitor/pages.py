@@ -6,8 +6,6 @@ Every list has pages of limited size. No page contains a password, a token, a pa
 address. With tenants, hidden_names.py removes the other names for visitors without a login.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource
@@ -19,7 +17,7 @@ from heapq import nlargest
 from itertools import islice
 from operator import itemgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from broker_node.access.outages import policy_outages
 from broker_node.access.stops import SHOWN_MAX
@@ -52,7 +50,6 @@ if TYPE_CHECKING:
 
 Page = dict[str, Any]
 Query = Mapping[str, str]
-Item = TypeVar("Item")
 
 MAILBOXES_SORTED_MAX: Final = 100  # in a sorted list
 # A page does about this much work in one iteration of the event loop, counted as in a scan.
@@ -118,7 +115,7 @@ async def completed(page: Page) -> Page:
     return page
 
 
-def _in_slices(
+def _in_slices[Item](
     items: Iterable[Item], rows_of: Callable[[Item], int], show: Callable[[Item], Page]
 ) -> Iterator[Page | None]:
     """Yield the items of one list of a page.

@@ -4,8 +4,6 @@ Brokers ask each other over their links, because they do not know the monitoring
 others, and workers have none.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Final

@@ -3,8 +3,6 @@
 It can listen on ports, and appear in the monitoring.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -3,8 +3,6 @@
 It shows why the broker does not serve.
 """
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from broker_node.base.start_wait import StartWait

@@ -3,8 +3,6 @@
 A login here is no connection, so the pages also work while the broker accepts no clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

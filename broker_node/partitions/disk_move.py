@@ -5,8 +5,6 @@ commit. A TRASH row covers the copy until the last commit defines it, so an inte
 nothing behind. See docs/design/jetstream.md#adding-replicas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -4,8 +4,6 @@ An extension that limits or purges the waiting messages uses this, and so needs 
 of its own. A message *waits* if the group has not got it yet, or has returned it.
 """
 
-from __future__ import annotations
-
 from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.model import Mailbox, MessageRef
 from broker_node.mailbox.reading.waiting import count_waiting, first_waiting, returned_to, withhold

@@ -16,8 +16,6 @@ Callbacks of commits and scans can outlive `close`. Work that continues after a 
 `check_open`, so that its client retries at the next leader.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial

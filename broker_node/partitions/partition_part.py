@@ -3,16 +3,12 @@
 This module knows neither the partition nor the broker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.waiting import Obstacle
 from broker_node.partitions.tenant_state import OwningTenant, TenantItems
-
-T = TypeVar("T")
 
 
 class Parts(dict[type, Any]):
@@ -20,14 +16,14 @@ class Parts(dict[type, Any]):
 
     __slots__ = ()
 
-    def add(self, part: T) -> T:
+    def add[T](self, part: T) -> T:
         """Store a part under its class, and return it."""
         self[type(part)] = part
         return part
 
     if TYPE_CHECKING:
 
-        def __getitem__(self, kind: type[T]) -> T: ...
+        def __getitem__[T](self, kind: type[T]) -> T: ...
 
 
 class PartitionPart:

@@ -4,8 +4,6 @@ While the lease of the broker waits for its renewal, another broker may have tak
 So no timer runs then: the work is put off until the broker may serve again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -3,8 +3,6 @@
 docs/design/access.md#tenants has the reasons.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """Finds the consumer groups that could get a message now, but have no worker that asks for it."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final, NamedTuple
 

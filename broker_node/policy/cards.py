@@ -13,8 +13,6 @@ With groups, a card has 14 to 19 digits. Without groups, it can also be written 
 is not called `id`.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

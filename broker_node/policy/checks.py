@@ -12,8 +12,6 @@ example  banking    What is the balance of my savings account?
 A `CheckLine` is one such line. A `Check` is what all lines of an address demand together.
 """
 
-from __future__ import annotations
-
 import re
 import string
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

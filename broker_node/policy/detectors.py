@@ -3,8 +3,6 @@
 The time is proportional to its length, for every pattern.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property, lru_cache

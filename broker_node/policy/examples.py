@@ -7,8 +7,6 @@ The examples of all other topics are the counter-examples of a topic. So several
 counter-examples, and the document contains each text once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 

@@ -1,7 +1,5 @@
 """How a kind of content is described: by the forms in which people and programs write it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ The broker adds the cards of the short list to the request of a caller. Their le
 short request count as unread, which `injection=quarantine` would reject.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """The kinds of content that mq9 knows: RE2 expressions, checksums, and first bytes of files."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Final

@@ -3,8 +3,6 @@
 The broker only counts matches.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple

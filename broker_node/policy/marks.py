@@ -1,7 +1,5 @@
 """The headers that the content policy writes: tags, and the origin of a quarantined message."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from broker_node.policy.checks import Finding, describe

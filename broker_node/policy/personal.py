@@ -3,8 +3,6 @@
 Neither has a checksum. So digits count only in the usual notation, or after a word that names them.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

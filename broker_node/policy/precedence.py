@@ -4,8 +4,6 @@ For each kind, the most specific line that names it counts. So a new line never 
 that it does not mention. All sequences of lines here begin with the most specific one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Finds the references to files in a JSON value, so that none bypasses the content policy."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from typing import Any

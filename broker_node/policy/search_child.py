@@ -3,8 +3,6 @@
 It reads lists of searches with their contents, and writes the lists of their results.
 """
 
-from __future__ import annotations
-
 import pickle
 import sys
 from contextlib import suppress

@@ -4,8 +4,6 @@ The vector of a long text hides a single sentence, so the model reads each one s
 gets the names of JSON fields, ids or single words: `"account": "a-17"` is not about banking.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

@@ -3,8 +3,6 @@
 It has those headers of an AMQP publisher that are no line of text.
 """
 
-from __future__ import annotations
-
 import binascii
 import re
 import struct

@@ -3,8 +3,6 @@
 While the broker cannot serve, they refuse connections, which any load balancer notices.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

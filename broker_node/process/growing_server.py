@@ -3,8 +3,6 @@
 See docs/design/deployment.md#growth.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Supervisors and tests wait for it, and read the ports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING

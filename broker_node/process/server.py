@@ -9,8 +9,6 @@ Order of the stop: no new clients, time for the clients to move, the last commit
 monitoring pages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import resource

@@ -1,7 +1,5 @@
 """What the rest of the broker uses of one connected client."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

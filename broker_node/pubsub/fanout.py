@@ -12,8 +12,6 @@ must queue for this receiver. All other receivers get it at once.
 (`hold`). If more than FANOUT_WAITING_BYTES_MAX waits nevertheless, the queue runs without a pause.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice

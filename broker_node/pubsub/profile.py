@@ -3,8 +3,6 @@
 The interface is in the core, so that neither extension imports the other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, Protocol
 

@@ -8,8 +8,6 @@ also stores the message, in one of two ways:
   `PublishOptions.done` learns when all copies are durable, so that the protocol can confirm it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Protocol

@@ -6,8 +6,6 @@ closed to it. So it may name a subject only if it could publish there itself, or
 arrives there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

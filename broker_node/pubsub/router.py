@@ -7,8 +7,6 @@ subscribers is delivered in slices by fanout.py.
 The replies to mq9 commands are private, and do not pass through the router (clients/replies.py).
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from itertools import chain

@@ -14,8 +14,6 @@ This module knows neither connections nor frames. router.py decides which of the
 subscriptions get a message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain

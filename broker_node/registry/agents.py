@@ -27,8 +27,6 @@ This module has no store and no clock: callers pass the time, in milliseconds si
 registry.py decides when a change enters the table, and its docstring defines the other terms.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

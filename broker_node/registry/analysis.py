@@ -8,8 +8,6 @@
    their stem.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from functools import lru_cache

@@ -4,15 +4,13 @@ Before the first agent, this module imports and loads nothing large, so a broker
 transports messages does not pay for the search. Callbacks run on the event loop.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from broker_node.registry.jobs import (
     EmbedJob,
@@ -60,7 +58,6 @@ IMPORT_WAIT_S: Final = 10.0
 ENGINE_RETRY_S: Final = 1.0  # between attempts to create the engine
 _CALLBACK_COST: Final = 20  # see scans.py; the time limit of a slice covers the slower ones
 
-Result = TypeVar("Result")
 MakeEmbedder = Callable[[Settings, Clock], "Embedder | None"]
 
 
@@ -186,7 +183,7 @@ class RegistryThreads:
             )
             return self._embedder
 
-    def _complete(
+    def _complete[Result](
         self, results: Sequence[tuple[Callable[[Result | None], None], Result | None]]
     ) -> None:
         """Call each callback with its result on the event loop, in order and in steps."""

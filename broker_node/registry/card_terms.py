@@ -1,7 +1,5 @@
 """The terms of a card: its words as the keyword index has them."""
 
-from __future__ import annotations
-
 import threading
 from typing import Final
 from zlib import crc32

@@ -8,10 +8,8 @@ The store can be ahead of the index, so the checksum of the terms selects among 
 card. Routing fails with a retryable error if none matches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -27,8 +25,6 @@ from broker_node.storage.interface import Store
 
 # a row stays small enough for replication; a load analyses a larger card again
 STORED_TERMS_CHARS_MAX: Final = 64 * 1024
-
-Part = TypeVar("Part")
 
 
 class Card(NamedTuple):
@@ -108,7 +104,7 @@ class Cards:
         terms = None if place is None else self._read_terms(*place)
         return None if terms is None else self._keep(self._term_lists, doc, term_list(terms))
 
-    def _keep(self, parts: dict[int, Part], doc: int, part: Part) -> Part:
+    def _keep[Part](self, parts: dict[int, Part], doc: int, part: Part) -> Part:
         parts[doc] = part
         if doc not in self.places:  # the indexing thread has just removed it
             parts.pop(doc, None)

@@ -1,7 +1,5 @@
 """What the registry and the mailboxes know of a client: its presence, and its rights."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """The interface through which the registry stages its rows."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import AbstractContextManager

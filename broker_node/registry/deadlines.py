@@ -5,12 +5,10 @@ gone. A search waits until all have had their effect. A command for one agent ap
 deadlines of that agent, so nobody sees one that has expired.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterator
 from itertools import count
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from broker_node.registry.pulses import HELD_MS
 
@@ -27,10 +25,7 @@ class Removable(Protocol):
     def __hash__(self) -> int: ...
 
 
-Item = TypeVar("Item", bound=Removable)
-
-
-class Deadlines(Generic[Item]):
+class Deadlines[Item: Removable]:
     """A queue of agents or leases, sorted by deadline.
 
     An item has one entry. If its deadline moves to a later time, the entry stays and is corrected

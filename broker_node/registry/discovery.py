@@ -5,8 +5,6 @@ do not exist any more or do not pass the filters at that moment. All of this run
 (scans.py), and only a small registry is searched on the event loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -6,8 +6,6 @@ again in the background, and meanwhile searches rank by keywords. The return to 
 is fast, because the store contains the vectors of both.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import OrderedDict
@@ -15,7 +13,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -43,8 +41,6 @@ RETRY_S_MAX: Final = 600.0
 CACHED_TEXTS: Final = 2048
 SERVICE_WAIT_S: Final = 2.0  # a request can be behind one other call, and clients give up after 5 s
 _OVERDUE_CALLS_MAX: Final = 8  # each has a thread
-
-T = TypeVar("T")
 
 
 class Embedded(NamedTuple):
@@ -127,7 +123,7 @@ class Embedder:
             return call()
         return self._in_time(call, texts)
 
-    def _in_time(self, call: Callable[[], T], texts: list[str]) -> T:
+    def _in_time[T](self, call: Callable[[], T], texts: list[str]) -> T:
         """Return the result of a call of the provider.
 
         Raises NotReady if the call is slow, or if it must wait for an earlier slow call.

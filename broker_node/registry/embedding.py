@@ -9,8 +9,6 @@ with length 1. A provider raises only `EmbeddingFailed`; the registry then ranks
 the provider works again.
 """
 
-from __future__ import annotations
-
 import ctypes
 import hashlib
 import importlib

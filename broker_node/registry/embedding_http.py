@@ -5,8 +5,6 @@ probe works, a failed batch is halved, and a failed text is shortened. Every oth
 EmbeddingFailed.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 from urllib.parse import urlsplit

@@ -6,8 +6,6 @@ number belongs to, whether it still exists, and which filters apply. Therefore t
 contain agents that do not exist any more.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection
 from typing import Any, Final

@@ -4,8 +4,6 @@ An exclusion belongs to a name, and not to a registration. So it stays when the 
 expires or unregisters, until a user ends it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from broker_node.base.callbacks import Done

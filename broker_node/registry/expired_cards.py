@@ -12,8 +12,6 @@ reserve its name. A REGISTER replaces it, and an UNREGISTER with `release` or th
 name deletes it.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from broker_node.registry.agents import OFFLINE, Agent

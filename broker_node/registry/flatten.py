@@ -6,8 +6,6 @@ The result always is a `CardText`. The depth, the number of strings and the numb
 limited, so a hostile body takes no more time than a large card.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

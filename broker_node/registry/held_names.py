@@ -13,8 +13,6 @@
 See docs/design/routing.md#held-names.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections import OrderedDict
 from collections.abc import Callable, Iterator

@@ -7,8 +7,6 @@ downloads. This module imports nothing of mq9, because the Dockerfile runs it be
 mq9.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

@@ -15,8 +15,6 @@ space can be compared, so the index has one space. When the engine enters anothe
 empty index, and every agent is embedded again, unless the store has its vectors of that space.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress

@@ -16,8 +16,6 @@ With several instances, each has a row with its registration, which counts for t
 rollback restores the older card without a request. Only the report of the primary is stored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

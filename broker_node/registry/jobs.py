@@ -3,8 +3,6 @@
 This module is cheap to import, because it does not import numpy or tantivy.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field

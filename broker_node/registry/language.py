@@ -6,8 +6,6 @@ translated labelled data and short descriptions of programs, this recognises 99 
 texts, and 99 % of those in 38 other languages.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.registry.tokenizer import WordPiece, split_words

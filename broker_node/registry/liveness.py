@@ -15,8 +15,6 @@ An agent that the user may no longer manage leaves the lease. If a grant replace
 an agent, the agent is not leased.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from math import inf
 from typing import Final, NamedTuple

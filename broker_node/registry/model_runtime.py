@@ -3,8 +3,6 @@
 It has no wheels for the newest Python, nor for Intel Macs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from importlib.util import find_spec
 from typing import Final

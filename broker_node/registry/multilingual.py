@@ -5,8 +5,6 @@ The package `mq9-models` (folder `models`) contains its files. The largest one i
 embeddings. The broker maps it into memory, and reads only the rows of the pieces that occur.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import logging
 import threading

@@ -7,13 +7,11 @@ appear when the client requests page 1 again. For a page beyond the end of the r
 ranks again and appends the agents that are not in the ranking yet.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from hashlib import blake2b
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from broker_node.registry.requests import DiscoverParams
 from broker_node.registry.scans import Steps, chunks, in_steps
@@ -37,11 +35,8 @@ class HasOrder(Protocol):
     def __hash__(self) -> int: ...
 
 
-Entry = TypeVar("Entry", bound=HasOrder)
-
-
 @dataclass(slots=True)
-class Ranking(Generic[Entry]):
+class Ranking[Entry: HasOrder]:
     """The hits of a query at the time `made_ms`, best first."""
 
     hits: list[tuple[Entry, float]]
@@ -84,7 +79,7 @@ class Ranking(Generic[Entry]):
         )
 
 
-class RankingCache(Generic[Entry]):
+class RankingCache[Entry: HasOrder]:
     """Rankings for later pages, by connection and query.
 
     A connection without a ranking of its own continues the newest ranking of the same query.

@@ -5,8 +5,6 @@ because changes may have failed. Agents with an unchanged card get their documen
 short pause does not cost a large registry its indexes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from broker_node.registry.agents import Agent

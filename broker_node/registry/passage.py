@@ -1,7 +1,5 @@
 """What the index of a session knows about one passage. This module does not import numpy."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -4,8 +4,6 @@ The index consists of a few arrays, so no operation runs Python code for each pa
 no text. Only the event loop uses it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

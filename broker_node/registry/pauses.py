@@ -7,8 +7,6 @@ running instance move by the pauses since its last sign of life. The deadlines o
 of one without a pulse row, stay, as after a restart. `last_seen` stays too, and nothing is written.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from operator import attrgetter

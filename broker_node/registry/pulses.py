@@ -1,7 +1,5 @@
 """The heartbeats of one agent, and the leases that agents share. liveness.py changes them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING, Final

@@ -11,8 +11,6 @@ merge the results of several brokers by score. Small changes of the weights do n
 quality. See docs/design/registry.md.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import islice
 from typing import Final, NamedTuple

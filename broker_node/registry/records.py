@@ -14,10 +14,8 @@ precede those of the next agent. The values are msgpack arrays with the checksum
 `storage/records.py`. New fields at the end need no new format version.
 """
 
-from __future__ import annotations
-
 import struct
-from typing import Final, TypeVar
+from typing import Final
 from zlib import crc32
 
 import msgspec
@@ -36,7 +34,6 @@ STATES: Final = (ACTIVE, DEPRECATED, REVOKED)
 # begins the last of `signing_keys` if a signature is from a key that the broker did not have
 UNKNOWN_KEY: Final = "?"
 
-Record = TypeVar("Record")
 
 _VERSION: Final = b"\0V"
 _INSTANCE: Final = b"\0I"
@@ -212,7 +209,7 @@ def pack(key: bytes, record: msgspec.Struct) -> bytes:
     return with_checksum(key, _encoder.encode(record))
 
 
-def decode(decoder: msgspec.msgpack.Decoder[Record], key: bytes, value: bytes) -> Record:
+def decode[Record](decoder: msgspec.msgpack.Decoder[Record], key: bytes, value: bytes) -> Record:
     """Return the record in the value of a row. Raises DATA_DAMAGED."""
     try:
         return decoder.decode(verified_payload(key, value))

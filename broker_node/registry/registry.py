@@ -47,8 +47,6 @@ The terms of this package, and where each is explained:
     stopped agent, expired card    what routing keeps of an agent that has ended     agents.py
 """
 
-from __future__ import annotations
-
 import logging
 import struct
 from collections.abc import Callable, Iterable

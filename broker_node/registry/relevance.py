@@ -11,8 +11,6 @@ word of its question, and a topic lasts for some turns, so neighbours count. The
 The functions know a passage only by hashes of its words and by its vector.
 """
 
-from __future__ import annotations
-
 import logging
 from array import array
 from typing import Final

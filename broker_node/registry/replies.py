@@ -1,7 +1,5 @@
 """Agents in the form of a reply: the registered body, with the fields that the broker sets."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final

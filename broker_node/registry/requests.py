@@ -4,8 +4,6 @@ Fields that the broker uses have strict types. All other fields are free: a regi
 JSON of the user, and DISCOVER returns it unchanged.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 See docs/design/liveness.md#instances.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final

@@ -4,8 +4,6 @@ A request reads one agent. A start reads all agents, and a new leader those of o
 logs the key of a corrupt row and treats the row as absent. It never returns corrupt data.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
@@ -22,7 +20,6 @@ from broker_node.registry.records import (
     Exclusion,
     Hold,
     InstanceRow,
-    Record,
     Registration,
     Report,
     decode,
@@ -113,7 +110,9 @@ def read_registrations(store: Store, agent: bytes) -> Iterator[Registration | No
         yield read_registration(store, key)
 
 
-def _read(store: Store, decoder: msgspec.msgpack.Decoder[Record], key: bytes) -> Record | None:
+def _read[Record](
+    store: Store, decoder: msgspec.msgpack.Decoder[Record], key: bytes
+) -> Record | None:
     row = store.get(Table.AGENT, key)
     try:
         return decode(decoder, key, row) if row is not None else None

@@ -13,13 +13,11 @@ Above 256 agents, tantivy searches on a thread, without the interpreter lock. Th
 of the model, which can wait for a service.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Callable, Generator, Iterator, Sequence
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from broker_node.base.holdings import holds
 from broker_node.base.scans import Fail, ScanQueue
@@ -27,9 +25,7 @@ from mq9.common.base.clock import Clock
 from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error, error
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
-Steps = Generator[int, None, Result]
+type Steps[Result] = Generator[int, None, Result]
 
 CHUNK: Final = internal_bound("registry.scans.chunk", 128)  # agents or hits that one step examines
 # What a request may spend before it queues: enough for a page of the default size.
@@ -43,12 +39,12 @@ _OLD_WEIGHT: Final = 1 / 3
 _OWNER: Final = 0  # of all scans: they outlast a connection, because each must call its callback
 
 
-def chunks(items: Sequence[Item], size: int = CHUNK) -> Iterator[Sequence[Item]]:
+def chunks[Item](items: Sequence[Item], size: int = CHUNK) -> Iterator[Sequence[Item]]:
     """Divide a sequence into the parts for one step each."""
     return (items[start : start + size] for start in range(0, len(items), size))
 
 
-def in_steps(
+def in_steps[Item, Result](
     items: Sequence[Item], convert: Callable[[Sequence[Item]], list[Result]], cost: int = 1
 ) -> Steps[list[Result]]:
     """Call `convert` for each chunk of the items, and join its results. `cost` is for one item."""
@@ -59,7 +55,7 @@ def in_steps(
     return results
 
 
-def sorted_in_steps(
+def sorted_in_steps[Item](
     items: Sequence[Item], key: Callable[[Item], Any], limit: int | None = None
 ) -> Steps[list[Item]]:
     """Return `sorted(items, key=key)[:limit]`."""
@@ -72,7 +68,7 @@ def sorted_in_steps(
     return result
 
 
-def finish(steps: Steps[Result]) -> Result:
+def finish[Result](steps: Steps[Result]) -> Result:
     """Run all steps without a pause, and return their result."""
     while True:
         try:

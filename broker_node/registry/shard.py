@@ -10,8 +10,6 @@ A result names its slots: those whose agents the broker had during the whole sea
 received the DISCOVER adds up the slots of all results, and so it knows whether agents are missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple

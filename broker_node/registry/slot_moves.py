@@ -5,8 +5,6 @@ debt, of which each iteration of the loop pays AGENTS_PER_SLICE. So a large slot
 several iterations that move nothing, which a commit and the renewal of the lease need.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

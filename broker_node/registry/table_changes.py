@@ -1,26 +1,22 @@
 """Tells a scan which cards have changed in the table of agents between its steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from broker_node.registry.scans import CHUNK, Steps
-
-Entry = TypeVar("Entry")
 
 _CHANGE_COST: Final = 3
 
 
 @dataclass(slots=True)
-class _Link(Generic[Entry]):
+class _Link[Entry]:
     """A place in the list of changes. The last one is empty."""
 
     change: tuple[Entry, int, _Link[Entry]] | None = None  # with the next place
 
 
-class ChangeReader(Generic[Entry]):
+class ChangeReader[Entry]:
     """A position in the list of changes."""
 
     def __init__(self, link: _Link[Entry]) -> None:
@@ -37,7 +33,7 @@ class ChangeReader(Generic[Entry]):
                 yield _CHANGE_COST * CHUNK
 
 
-class TableChanges(Generic[Entry]):
+class TableChanges[Entry]:
     """The agents that were added or removed, or have got another registration, in this order.
 
     The changes are a linked list, of which this object has only the end. So a change is freed as

@@ -5,8 +5,6 @@ hidden agents. Here each document has a list of its terms, and a search reads th
 visible ones. One thread writes, and any thread may search.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Mapping, Sequence
 from itertools import chain

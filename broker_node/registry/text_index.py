@@ -6,8 +6,6 @@ documents get lost if two threads use a tantivy writer. Any thread may search. T
 queries from analysed terms instead of parsing them, so no user text is a syntax error.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from itertools import islice

@@ -10,8 +10,6 @@ The tokenizer first cuts the text to a maximum number of characters, so the time
 the size of the text.
 """
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Iterator
 from functools import lru_cache

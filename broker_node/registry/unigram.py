@@ -6,8 +6,6 @@ hashes, sorted, and the broker maps them into memory. Row i of the embeddings be
 `SPECIAL` counts the rows after the last hash.
 """
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Sequence
 from typing import Final

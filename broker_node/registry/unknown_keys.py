@@ -1,7 +1,5 @@
 """Verifies cards again when the broker gets a key that it lacked at their registration."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 

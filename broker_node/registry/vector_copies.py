@@ -4,8 +4,6 @@ They share one node of the graph. As separate nodes, they would use all their li
 and cut other nodes off the graph.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Final
 

@@ -11,8 +11,6 @@ scanned. It is rebuilt when a quarter of the vectors have been removed, or when 
 doubled and the components fit the new vectors poorly.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from typing import Any, Final

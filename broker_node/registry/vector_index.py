@@ -8,8 +8,6 @@ graph may miss an agent but never changes a score. One thread changes the index,
 search.
 """
 
-from __future__ import annotations
-
 import importlib
 import logging
 import threading

@@ -6,8 +6,6 @@ other model. If a failed model works again, the registry therefore embeds nothin
 registry, the record also has the terms of the card, so that a load need not read the card.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from hashlib import blake2b

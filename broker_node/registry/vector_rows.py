@@ -5,8 +5,6 @@ A quantized row has one signed byte for each dimension, and a scale. It stands f
 vectors share thus uses none of the 8 bits.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import numpy as np

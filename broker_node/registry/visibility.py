@@ -3,8 +3,6 @@
 The client's broker derives this from the grants, and sends it with each search.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import cached_property
 from typing import Final

@@ -1,7 +1,5 @@
 """Reads the agents of this broker for AGENT.WATCH. docs/design/watching.md has the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -3,21 +3,16 @@
 It handles items in groups, and does small steps of background work while the queue is empty.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from mq9.common.base.shares import RoundRobinQueue
 
 log = logging.getLogger("mq9.registry")
 
-Item = TypeVar("Item")
 
-
-class Worker(Generic[Item]):
+class Worker[Item]:
     """A thread that handles queued items.
 
     The thread calls `handle` with at most `group_max` items. Items of the same user keep their

@@ -3,8 +3,6 @@
 Use them inside `storage_errors`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from itertools import islice

@@ -4,8 +4,6 @@ The broker uses the marks in `Mailbox`, consumers/resumption.py, commands/handle
 membership/peer_status.py. See docs/design/storage.md#backups.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -5,8 +5,6 @@ combines stay in their old slot. The extensions know the keys of their own table
 `Extension.key_rules`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from math import gcd
 from typing import Final

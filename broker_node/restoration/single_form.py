@@ -14,8 +14,6 @@ This is the inverse of membership/conversion.py.
 All other rows stay as they are.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from heapq import merge

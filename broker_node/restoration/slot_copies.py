@@ -11,8 +11,6 @@ idempotency ids that its shard shares. Old logs that end at the origin of a new 
 reaching its first mark.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

@@ -9,8 +9,6 @@ A message moves from MESSAGE to its block in one commit, which can happen betwee
 `ArchiveReader` reads MESSAGE before ARCHIVE, and therefore finds it in at least one of them.
 """
 
-from __future__ import annotations
-
 import logging
 import struct
 from collections import OrderedDict

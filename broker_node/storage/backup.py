@@ -7,8 +7,6 @@ The manifest is written last, so an interrupted backup has none.
 The data of a broker goes straight to the target, so it needs no space on the broker's disk.
 """
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Callable, Mapping

@@ -3,8 +3,6 @@
 The times are those of two empty files, so a note needs no free block, and any user can write it.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reports how far a backup or a restore is, and ends it at its deadline."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

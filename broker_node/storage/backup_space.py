@@ -6,8 +6,6 @@ because its history takes longer to copy. So each backup that runs out of space 
 The note is the length of a file without content, so it needs no free block.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Final

@@ -23,8 +23,6 @@ commits. In the mode `auto`, the measured fsync times decide (`GroupCommit._choo
 This module does not know asyncio: the caller passes two functions of its loop.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

@@ -23,8 +23,6 @@ kill -9, the file is empty. So only an end that corruption may have caused makes
 verify every record before it serves.
 """
 
-from __future__ import annotations
-
 import contextlib
 import faulthandler
 import fcntl

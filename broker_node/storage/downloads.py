@@ -4,8 +4,6 @@ All requests that need an object share its download. Each user has a share of th
 are served round-robin, so that one user hardly delays the others (mq9/common/base/shares.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The results of a verification, in a form that can be printed and sent between processes."""
 
-from __future__ import annotations
-
 import msgspec
 
 from broker_node.storage import layout

@@ -4,8 +4,6 @@ The row has a version, the number of tables and of slots, and the feature level 
 release that has opened the directory.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Final

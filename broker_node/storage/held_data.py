@@ -5,8 +5,6 @@ Until it ends, the server cannot reuse the space of deleted rows, so its data fi
 gives up before this growth makes the server refuse messages.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

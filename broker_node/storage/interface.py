@@ -9,8 +9,6 @@ batch. For this reason a batch contains the final values of rows, never the oper
 them.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

@@ -29,8 +29,6 @@ never looks like the next one. Its content begins with both numbers, so that a s
 behind corruption (docs/design/storage.md#corruption).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

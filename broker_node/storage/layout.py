@@ -15,8 +15,6 @@ its EXPIRY keys have slot 0. A range is (start, stop), and does not include `sto
 functions for keys raise DATA_DAMAGED.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from enum import IntEnum

@@ -25,8 +25,6 @@ Threads. Readers hold `_map_lock`, and so does the writer while it changes the r
 the shared read transaction, or resizes the map.
 """
 
-from __future__ import annotations
-
 import logging
 import mmap
 import os

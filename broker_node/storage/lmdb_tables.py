@@ -1,7 +1,5 @@
 """LMDB as the store uses it: its options, its tables, and how a batch of changes is written."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from itertools import chain, compress, cycle, islice

@@ -11,8 +11,6 @@ start, `mq9 verify` and `mq9 backup` all ask it. `repair.py` accepts a loss.
 See docs/design/storage.md#corruption.
 """
 
-from __future__ import annotations
-
 import shlex
 import struct
 from contextlib import suppress

@@ -4,8 +4,6 @@ The stores of a broker share one budget. Each row has a payer, a `_Charge`, so t
 be counted by account (mq9/common/base/shares.py).
 """
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 from collections.abc import Iterable

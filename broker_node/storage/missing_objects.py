@@ -7,8 +7,6 @@ messages, after a new download has failed in the same way. The list of missing o
 and the next reader renews it after a restart.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Final, NamedTuple

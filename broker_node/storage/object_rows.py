@@ -10,8 +10,6 @@ The digest is that of the address and the id. No row contains an id, because the
 permission to read. docs/design/mailboxes.md#files has the reasons.
 """
 
-from __future__ import annotations
-
 import struct
 from enum import IntEnum
 from hashlib import blake2b

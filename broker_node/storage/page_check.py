@@ -5,8 +5,6 @@ reads no values.
 See docs/design/storage.md#corruption.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from pathlib import Path

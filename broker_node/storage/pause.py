@@ -14,8 +14,6 @@ A lock needs no credentials, and the time limit ends the pause before a replica 
 sync.
 """
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os

@@ -3,8 +3,6 @@
 See docs/design/jetstream.md#streams.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

@@ -8,8 +8,6 @@ A receipt never becomes wrong, and reading it twice does no harm. Therefore no r
 Once commits cover all receipts, the next receipt overwrites the file from its beginning.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import struct

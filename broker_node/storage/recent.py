@@ -1,7 +1,5 @@
 """The newest commits, which are in the journal, but not in LMDB yet. Reads combine both."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
 from itertools import islice

@@ -11,8 +11,6 @@ version, and add a fixture with tests/storage/test_formats.py. Records in msgpac
 at their end without a new version.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 from zlib import crc32

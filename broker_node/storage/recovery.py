@@ -4,8 +4,6 @@ journal.py explains why the data file still has the state of the checkpoint. Bac
 steps to add the commits of the journal to a copy of the data file.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from pathlib import Path

@@ -5,8 +5,6 @@ interrupted repair leaves a directory that is still reported as corrupt, and can
 See docs/design/storage.md#corruption.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping

@@ -4,8 +4,6 @@
 readers of another mailbox could reach it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import lmdb

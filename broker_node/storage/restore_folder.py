@@ -4,8 +4,6 @@ It is the first thing that a restore creates, and stays after a failure. Otherwi
 take the directory for a new one, and start without the data. The next attempt uses it again.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -3,8 +3,6 @@
 verify_child.py passes the rows of a file, and a backup those that it streams.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final

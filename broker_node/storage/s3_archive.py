@@ -5,8 +5,6 @@ deletes its own copy. Every request ends: it has a time limit for the connection
 without a byte, and for the whole content.
 """
 
-from __future__ import annotations
-
 import io
 import logging
 import time

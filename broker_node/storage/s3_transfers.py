@@ -9,8 +9,6 @@ it has scheduled all others.
 Importing this module raises ImportError without the extra `s3`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -12,8 +12,6 @@ meanwhile, and an idle tick flushes the rest. On Linux, the thread also starts t
 See docs/design/storage.md#journal.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from math import inf

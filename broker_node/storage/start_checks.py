@@ -1,7 +1,5 @@
 """Looks for corruption in the data file before LMDB opens it. Both checks raise DATA_DAMAGED."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

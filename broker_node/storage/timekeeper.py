@@ -10,8 +10,6 @@ a laptop. After a reboot, broker time is real time minus the shift, but never le
 value.
 """
 
-from __future__ import annotations
-
 import logging
 import struct
 from pathlib import Path

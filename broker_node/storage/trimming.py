@@ -14,8 +14,6 @@ The sizes of a sparse file count only allocated blocks, and a start recognizes s
 holes.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

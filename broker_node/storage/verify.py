@@ -4,8 +4,6 @@
 process on its directory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

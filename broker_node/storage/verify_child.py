@@ -15,8 +15,6 @@ nevertheless, the last line is missing. It checks:
 - the number of parts of each object.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from pathlib import Path

@@ -17,8 +17,6 @@ missed `expired` events, so each list begins with `reset`: forget all mailboxes.
 has never removed a public mailbox leaves this event out.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -59,8 +59,6 @@ A plain subscription replays the mailbox on every SUB, and reads only while the 
 so it can never be too slow.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

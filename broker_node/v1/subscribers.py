@@ -1,7 +1,5 @@
 """The subscriptions of one mailbox, arranged so that an event visits only those it can serve."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from operator import attrgetter

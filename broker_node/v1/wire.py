@@ -5,8 +5,6 @@ published v1 SDK gets each message as a JSON envelope. Other clients get the ori
 headers.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The gRPC targets, timeouts and metadata that the meta client and the heartbeat thread share."""
 
-from __future__ import annotations
-
 from typing import Any
 from urllib.parse import quote
 

@@ -10,15 +10,13 @@ and version, or contain floors that only grow. Raises Mq9Error: UNAVAILABLE if n
 before the deadline, INVALID_REQUEST, FORBIDDEN (a wrong token), LIMIT_EXCEEDED or STORAGE_FULL.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
-from typing import Any, Final, Self, TypeVar, cast
+from typing import Any, Final, Self, cast
 
 import grpc
 
@@ -44,8 +42,6 @@ from mq9.common.config.limits import META_REPORT_WAIT_S
 from mq9.common.net.address_book import Route
 from mq9.common.net.certificates import ClusterTls, Renewed
 from mq9.errors import CODES, Mq9Error, error, from_reply
-
-T = TypeVar("T")
 
 ATTEMPT_S: Final = 2.0  # timeout of a request to one node
 # The pause between attempts, so that the clients do not flood the nodes during an election.
@@ -252,7 +248,7 @@ class MetaClient:
 
     # --- Attempts ---------------------------------------------------------------------------------
 
-    async def _write(self, name: str, request: Any, kind: type[T]) -> T:
+    async def _write[T](self, name: str, request: Any, kind: type[T]) -> T:
         """Make a call with a request id, so that the service applies its retries only once."""
         if not request.request.client:
             self._seq += 1
@@ -261,7 +257,7 @@ class MetaClient:
             request.request.client, request.request.seq = f"{self._id}.{self._seq}", 1
         return await self._call(name, request, kind)
 
-    async def _call(
+    async def _call[T](
         self, name: str, request: Any, kind: type[T], deadline_s: float | None = None
     ) -> T:
         """Try one node after another until the leader replies or the deadline has passed."""
@@ -285,7 +281,7 @@ class MetaClient:
                 self._search.move_on(destination.address, trailing(failure, LEADER_KEY))
             await asyncio.sleep(min(pause_s, left_s))
 
-    async def _attempt(
+    async def _attempt[T](
         self, name: str, destination: Destination, request: Any, kind: type[T], timeout_s: float
     ) -> T:
         """Call one node once. A stream of replies becomes a list. `kind` only types the result."""

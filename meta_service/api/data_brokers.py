@@ -8,8 +8,6 @@ becomes one by receiving a whole copy, which proves that its links work.
 See docs/design/cluster.md#data-brokers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 
 from meta_service.api.placement import Place, places_of

@@ -1,7 +1,5 @@
 """Describes unfinished work on shards to operators (docs/design/cluster.md#jobs)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

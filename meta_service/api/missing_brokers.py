@@ -1,7 +1,5 @@
 """The states of a replica rebuild, and their text (docs/design/cluster.md#replica-rebuilds)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from meta_service.api.v1 import meta_pb2 as meta

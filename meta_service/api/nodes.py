@@ -15,8 +15,6 @@ silent can return, so it keeps trying them (docs/design/cluster.md#addresses).
 This module sends nothing. client.py and the heartbeat thread of a broker do that.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import Path

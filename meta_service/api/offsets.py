@@ -4,8 +4,6 @@ The meta service has only the numbers of mailboxes and groups. Their names come 
 a shard.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 from typing import Final

@@ -6,8 +6,6 @@ scores. These are weighted as in "Weighted Distributed Hash Tables" (Schindelhau
 2005): -weight / ln(u) with u uniform in (0, 1).
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import struct

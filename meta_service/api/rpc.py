@@ -3,8 +3,6 @@
 It replaces the stubs that grpcio generates, which have no types.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from operator import methodcaller
 from typing import Final

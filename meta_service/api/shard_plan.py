@@ -15,8 +15,6 @@ A draft of the plan passes through these stages (docs/design/cluster.md#placemen
 If too many shards remain, neighbours are merged at the cost of copies, and the stages run again.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ The meta service has a record for each slot. The records of one shard are equal,
 fields that give their place in it. See docs/design/cluster.md#shards.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """Describes the verdicts of the meta service on slow brokers (meta_service/health.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from meta_service.api.shards import shard_of

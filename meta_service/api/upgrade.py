@@ -1,7 +1,5 @@
 """How far an upgrade is: pure functions of the meta service's messages."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from meta_service.api.v1 import meta_pb2 as meta

@@ -13,8 +13,6 @@ The restored node has the highest revision, but its runs show that it lacks what
 seen. See docs/design/meta-service.md#restores.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from meta_service.api.shards import shards_in

@@ -1,7 +1,5 @@
 """Whether a cluster survives the loss of a zone: pure functions of the meta service's view."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

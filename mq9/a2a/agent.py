@@ -4,8 +4,6 @@ Each request is an mq9 task. So the broker answers questions about tasks while t
 offline, and the gateway and `create_client` reach this agent like one of `serve`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any, Final, overload

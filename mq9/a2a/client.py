@@ -1,7 +1,5 @@
 """The name under which programs of the published SDK create an agent that only sends."""
 
-from __future__ import annotations
-
 from mq9.a2a.agent import REQUEST_TIMEOUT_S, Mq9A2AAgent
 
 

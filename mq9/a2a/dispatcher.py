@@ -7,8 +7,6 @@ a reply event of another agent        the handler runs, and its events are disca
 GetTask, CancelTask or ListTasks      one reply, without the handler
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

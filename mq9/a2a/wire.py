@@ -1,10 +1,8 @@
 """A2A requests and reply events as messages, with the headers of the published SDK."""
 
-from __future__ import annotations
-
 import logging
 import uuid
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from a2a.server.events import Event
 from a2a.types import Message as A2AMessage
@@ -36,10 +34,8 @@ _EVENTS: Final[dict[str, type[Event]]] = {
     "TaskArtifactUpdateEvent": TaskArtifactUpdateEvent,
 }
 
-Parsed = TypeVar("Parsed", bound=Protobuf)
 
-
-def parse(message: Message, empty: Parsed) -> Parsed:
+def parse[Parsed: Protobuf](message: Message, empty: Parsed) -> Parsed:
     """Fill `empty` from the JSON of a message. Raises TaskFailed, because no retry would help."""
     try:
         parse_lenient(message.payload, empty)

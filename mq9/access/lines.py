@@ -9,8 +9,6 @@ where the line needs one: `anyone may subscribe #general` has no comment.
 Spaces separate words, except in the quoted name of a group: `group:"Former admins" may send jobs`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from itertools import islice

@@ -7,8 +7,6 @@ Neither is a secret, and neither grants anything: a login needs the operator key
 This module needs a Unix system, as brokers do.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Iterable

@@ -8,8 +8,6 @@ A file survives a restart, and an empty one needs no free block. `POST /console/
 and returns the key.
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
 from contextlib import suppress

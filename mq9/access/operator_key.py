@@ -5,8 +5,6 @@ terminal and other commands create the file, so that an operator of this machine
 credentials.
 """
 
-from __future__ import annotations
-
 import hmac
 import os
 import secrets

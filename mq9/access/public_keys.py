@@ -1,7 +1,5 @@
 """Public keys for signatures, as others publish them: JWK, key set, `did:key`, DID document."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from functools import reduce

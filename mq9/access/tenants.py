@@ -6,8 +6,6 @@ group:tenant:acme may send, receive, manage, publish, subscribe acme.>
 See docs/design/access.md#tenants.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container
 from typing import Final, NamedTuple

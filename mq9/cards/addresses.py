@@ -3,8 +3,6 @@
 Nothing here uses the network.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any, Final

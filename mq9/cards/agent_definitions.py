@@ -15,8 +15,6 @@
 public_fields.py decides which fields of a definition are registered.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple, TypeGuard

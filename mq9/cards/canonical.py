@@ -6,8 +6,6 @@ protocol 0.3, after the card is signed. So a card has several forms, and a signa
 counts. security.py decides whether a form covers enough.
 """
 
-from __future__ import annotations
-
 from decimal import Decimal
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ The formats are JSON, JSON lines, YAML, TOML, and Markdown with front matter.
 The result is a list of JSON values with their places. agent_definitions.py knows what they mean.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

@@ -13,8 +13,6 @@ The author of a URL must not be able to reach the private network of the user. T
 This is blocking code for the command line, and it uses only the standard library.
 """
 
-from __future__ import annotations
-
 import http.client
 import ipaddress
 import socket

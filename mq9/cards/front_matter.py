@@ -5,8 +5,6 @@ quotes, for example with a colon. Any other line that cannot be read is an error
 description, it would be published.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any, Final

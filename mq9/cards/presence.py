@@ -6,8 +6,6 @@ A field with its default value is omitted, unless it is required or has the keyw
 Unknown fields stay as they are.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 

@@ -6,8 +6,6 @@ Files that are made for a language model also contain its instructions, and some
 services. DISCOVER returns a body to everybody who may find agents.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ credentials. The official SDKs remove empty values before they sign, so their si
 cover these demands.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 # the last one is that of protocol 0.3

@@ -10,8 +10,6 @@ This field also has a hash of the security requirements, because the form of the
 omit them.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from contextlib import suppress

@@ -4,8 +4,6 @@ Most values are texts, so only `true`, `false`, `null` and whole numbers have an
 would read the version 1.10 as 1.1, the name `no` as false, and 12:30 as 750.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final, NamedTuple
 

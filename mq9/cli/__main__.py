@@ -1,7 +1,5 @@
 """Entry point of the `mq9` command and of `python -m mq9.cli`."""
 
-from __future__ import annotations
-
 import io
 import os
 import signal

@@ -3,8 +3,6 @@
 A noun's module is imported when the noun is used, completed, or listed in `mq9 --help`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from difflib import get_close_matches

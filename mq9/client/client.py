@@ -5,8 +5,6 @@ and heartbeats run on the background thread, in a `Reading` that the client crea
 needs one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

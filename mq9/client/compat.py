@@ -5,8 +5,6 @@ defaults and units are those of the published SDK: for example, a new consumer g
 newest message.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
 from typing import Any, Self, TypedDict, Unpack

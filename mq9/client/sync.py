@@ -11,8 +11,6 @@ Any number of threads can call the client. Methods, arguments, results and error
 `Client`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
@@ -21,7 +19,7 @@ from contextlib import AbstractContextManager, ContextDecorator, contextmanager
 from contextvars import Context
 from functools import partial, wraps
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Self, Unpack
 
 from mq9.client.agents.agent import Agent, AgentOptions
 from mq9.client.agents.functions import ONE_AT_A_TIME
@@ -48,11 +46,8 @@ from mq9.client.transport.connection import ConnectOptions
 from mq9.client.transport.monitoring.health import Health
 from mq9.errors import error
 
-Params = ParamSpec("Params")
-Result = TypeVar("Result")
 
-
-def _sync(
+def _sync[**Params, Result](
     method: Callable[Concatenate[Client, Params], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate[SyncClient, Params], Result]:
     """Return a method for SyncClient that calls `method` of Client and waits for the result."""
@@ -64,7 +59,7 @@ def _sync(
     return call
 
 
-def _with_sync_messages(
+def _with_sync_messages[**Params](
     method: Callable[Params, Coroutine[Any, Any, list[Message]]],
 ) -> Callable[Params, Coroutine[Any, Any, list[Message]]]:
     @wraps(method)
@@ -108,11 +103,11 @@ class SyncClient:
             self._end()
             raise
 
-    def run(self, call: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:
+    def run[Result](self, call: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:
         """Run `call(client)` on the loop of the client and return its result."""
         return self._run(call(self._client))
 
-    def _run(self, work: Coroutine[Any, Any, Result]) -> Result:
+    def _run[Result](self, work: Coroutine[Any, Any, Result]) -> Result:
         """Run `work` on the background thread and return its result. Ctrl-C cancels it."""
         self._check_thread(work)
         if self.is_closed:
@@ -335,7 +330,7 @@ class SyncClient:
         """Yield all public mailboxes, and then their changes; see `Client.mailbox_watch`."""
         return self.iterate(self._client.mailbox_watch(prefix=prefix))
 
-    def iterate(self, items: AsyncIterator[Result]) -> Iterator[Result]:
+    def iterate[Result](self, items: AsyncIterator[Result]) -> Iterator[Result]:
         """Yield the items of an asynchronous iterator of the client."""
         return iterate(self._run, items)
 

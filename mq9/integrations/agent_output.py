@@ -5,8 +5,6 @@ Text, reasoning, tool calls and their results each have a source.
 See docs/design/tasks.md#live-output.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Answers of callers that write everything as text: language models, and clients of A2A."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A guard that asks a model behind an OpenAI-compatible endpoint whether a rule is broken."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

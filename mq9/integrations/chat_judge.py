@@ -3,8 +3,6 @@
 All that the model can produce is one name, which the broker checks against its short list.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

@@ -12,8 +12,6 @@ soon, and a long queue in the service still drains. A timeout counts against a t
 request has overtaken it. Otherwise, it may only have waited in this queue.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ A reply can have thoughts, reasons, a code block, or a list of parts as from Mis
 outside `<think>` counts.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import unicodedata

@@ -13,8 +13,6 @@ for twice the time of the latest reply, if that took over a third of the timeout
 always slower than the timeout thus still checks each message.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ A model needs minutes for a message, and never renews a lease. So this inbox doe
 message is finished or the program ends. Then the broker delivers the message again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable

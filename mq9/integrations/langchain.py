@@ -9,8 +9,6 @@
 Each tool works with `invoke` and `ainvoke`, from any thread and event loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any

@@ -5,8 +5,6 @@
 The same server supports hosts with the newest MCP specification, and those with older ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

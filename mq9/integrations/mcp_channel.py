@@ -7,8 +7,6 @@ The channel says only how many new messages there are. The model gets their text
 does not relay requests for permissions. See https://code.claude.com/docs/en/channels-reference.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import aclosing

@@ -15,8 +15,6 @@ event decides.
     canceled                                   cancelled
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -3,8 +3,6 @@
 These are no validators: they find only what is certainly wrong.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 

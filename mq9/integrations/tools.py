@@ -12,8 +12,6 @@ JSON. Texts of other agents are always strings in it, with a limited length, and
 characters: see `shown`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

@@ -5,8 +5,6 @@ value is a count, followed by pages that neither this transaction's state nor a 
 (lmdb's mdb.c: FREE_DBI, mdb_freelist_save).
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Iterator

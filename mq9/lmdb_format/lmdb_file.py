@@ -9,8 +9,6 @@ The layout is LMDB 0.9's data format 1 on a 64-bit machine in the byte order of 
 transaction N goes to page N & 1.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

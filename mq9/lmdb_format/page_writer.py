@@ -5,8 +5,6 @@ builds each tree from its leaves up, and keeps one unfinished page for each leve
 pages.py reads the same layout.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

@@ -9,8 +9,6 @@ Layout: LMDB 0.9, data format 1, 64 bits (lmdb's mdb.c: MDB_page, MDB_node, MDB_
 has duplicate keys, so the leaves contain only plain nodes.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Callable, Iterator

@@ -6,8 +6,6 @@ limit, a new connection replaces the one that has been idle longest, so that idl
 `/healthz` either.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable

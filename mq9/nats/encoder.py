@@ -4,8 +4,6 @@ The functions do not check subjects and ids for CR, LF or spaces: the parser has
 everything that a client sent. Only `error` replaces control characters.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 OK: Final = b"+OK\r\n"

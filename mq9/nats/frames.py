@@ -5,8 +5,6 @@ garbage collection. This is safe, because a frame cannot be part of a reference 
 time, because millions of frames pass through per minute.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import msgspec

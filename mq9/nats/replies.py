@@ -3,8 +3,6 @@
 Functions write its frames, and a parser reads those of the server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The seed of an nkey: the private key with which a NATS user signs the nonce of a server."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 from typing import Final

@@ -6,8 +6,6 @@ spaces and control characters. Only the limit of the control line limits the len
 in nats-server.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

@@ -3,8 +3,6 @@
 See docs/design/clients.md#tls-first.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 # a server that is silent for so long probably waits for the handshake

@@ -4,8 +4,6 @@ The protocols use many names for the field, so the name does not matter: each qu
 base64 counts, and each data URL.
 """
 
-from __future__ import annotations
-
 import binascii
 import re
 from collections.abc import Iterator

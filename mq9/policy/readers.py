@@ -4,23 +4,19 @@ All work that grows with the content is a *search*: a pure function of the conte
 can send to another process. The policy gives each search to a `Reader`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Final, Protocol, TypeVar
-
-T = TypeVar("T")
+from typing import Final, Protocol
 
 
 class Reader(Protocol):
     """Runs searches. Equal functions must give equal results, because it may keep them."""
 
-    def __call__(self, search: Callable[[bytes], T], content: bytes, /) -> T: ...
+    def __call__[T](self, search: Callable[[bytes], T], content: bytes, /) -> T: ...
 
 
-def read_here(search: Callable[[bytes], T], content: bytes) -> T:
+def read_here[T](search: Callable[[bytes], T], content: bytes) -> T:
     """Run a search at once, however long it takes."""
     return search(content)
 
@@ -35,7 +31,7 @@ class Budget:
 
     left: int
 
-    def read(self, search: Callable[[bytes], T], content: bytes) -> T:
+    def read[T](self, search: Callable[[bytes], T], content: bytes) -> T:
         """Run a search, or raise OverBudget."""
         self.spend(len(content))
         token = _budget.set(self)

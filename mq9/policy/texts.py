@@ -7,8 +7,6 @@ Attachments in base64 are decoded, also those inside another one. Archives and p
 The policy finds mistakes, and not what a sender hides.
 """
 
-from __future__ import annotations
-
 import binascii
 import codecs
 import json

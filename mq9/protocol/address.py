@@ -9,8 +9,6 @@ The broker shows only the public part to other clients, and stores only a hash o
 Names cannot contain `~`, so the first one always separates the parts.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import secrets

@@ -12,8 +12,6 @@ docs/design/routing.md#addresses has the reasons. `sdk/conformance/vectors/agent
 examples.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

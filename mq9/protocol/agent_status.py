@@ -1,7 +1,5 @@
 """The status of an agent in words, which the command line and the tools for models share."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

@@ -1,7 +1,5 @@
 """The headers with which a sender limits the attempts to process its message."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple

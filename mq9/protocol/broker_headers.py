@@ -6,8 +6,6 @@ Programs pass some other headers of the broker on, so a sender can write those. 
 them where it writes its own.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The words with which people say yes and no, and which questions are approvals."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import suppress

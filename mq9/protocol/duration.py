@@ -1,7 +1,5 @@
 """Durations: seconds for programs and people, whole milliseconds in requests and the store."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """What a broker asks the guard of a mailbox, and what the guard can answer."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

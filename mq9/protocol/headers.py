@@ -14,8 +14,6 @@ beginning. Some clients accept more spellings, so the headers that only a broker
 by a wider rule: see broker_headers.py.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import cache, lru_cache

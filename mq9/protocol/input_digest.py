@@ -5,8 +5,6 @@ all clients compute them, so their form must never change. docs/design/tasks.md#
 specification, and sdk/conformance/vectors/inputs.json has test vectors.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from decimal import Decimal

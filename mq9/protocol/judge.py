@@ -1,7 +1,5 @@
 """What a broker asks the judge of routing, and what it records about the answer."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final
 

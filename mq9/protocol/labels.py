@@ -3,8 +3,6 @@
 See docs/design/tasks.md#live-output.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import groupby

@@ -3,8 +3,6 @@
 The types are the same for every dialect and for every store.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -1,7 +1,5 @@
 """The status of a model service, as monitoring shows it, and as a referee reports it."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final
 

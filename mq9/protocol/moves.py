@@ -3,8 +3,6 @@
 See docs/design/cluster.md#connection-moves.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 # Ends the name of the inbox of a client that wants suggestions. With only "-move", it would leave

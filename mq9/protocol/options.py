@@ -7,8 +7,6 @@ in the broker and in the client is derived from the rows. So a new option is a r
 and the code that acts on the field.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from enum import Flag, auto

@@ -1,7 +1,5 @@
 """Priorities and their tiers. Readers receive the messages of a lower tier first."""
 
-from __future__ import annotations
-
 from typing import Final
 
 CRITICAL: Final = 0

@@ -1,7 +1,5 @@
 """Texts for people that the broker stores with a task or a failed attempt."""
 
-from __future__ import annotations
-
 from mq9.common.config.limits import REASON_BYTES_MAX
 
 

@@ -1,7 +1,5 @@
 """The terms with which an operator repairs a task: decisions, waivers, and a new input."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final, Literal
 

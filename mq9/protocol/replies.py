@@ -1,7 +1,5 @@
 """Replies: the JSON envelope, the messages inside it, and the encoding of their payloads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The header by which a broker recognises a repeated change (docs/design/replies.md)."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from typing import Final

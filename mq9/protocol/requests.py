@@ -7,10 +7,8 @@ the values of a task. The choice of the payload encoding (`replies.py`) depends 
 so the fields that it reads are UNSET if absent and None if null.
 """
 
-from __future__ import annotations
-
 import re
-from typing import Annotated, Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -25,7 +23,6 @@ from mq9.protocol.usage import StepUsage
 _UNKNOWN_FIELD: Final = "Object contains unknown field"  # begins that error of msgspec
 _FENCE: Final = re.compile(r"[0-9a-f]{1,16}")
 
-Body = TypeVar("Body")
 Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]  # exact in JavaScript
 
 
@@ -396,7 +393,7 @@ list_decoder: Final = msgspec.json.Decoder(ListRequest)
 access_decoder: Final = msgspec.json.Decoder(AccessRequest)
 
 
-def decode(decoder: msgspec.json.Decoder[Body], body: bytes) -> Body:
+def decode[Body](decoder: msgspec.json.Decoder[Body], body: bytes) -> Body:
     """Decode `body`; an empty body has no fields.
 
     Raises INVALID_REQUEST with the name of the wrong field.

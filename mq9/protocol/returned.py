@@ -6,8 +6,6 @@ its headers to the code that applies this header.
 See docs/design/redrive.md.
 """
 
-from __future__ import annotations
-
 from typing import Final
 from urllib.parse import quote
 

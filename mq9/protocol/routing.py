@@ -3,8 +3,6 @@
 This module has what brokers store and reply, and the words for people.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final
 

@@ -3,8 +3,6 @@
 Any worker can send a schema, so nothing here relies on its form.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 # The field in which a client library adds the schema of an agent's input to its report.

@@ -8,8 +8,6 @@ It also remembers the messages that it has passed on. Otherwise one that comes a
 broker's window for repetitions would answer the question that the first reply has shown.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """What can stand for the id of a task: its msg_id, and a digest."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Final
 from urllib.parse import quote

@@ -4,8 +4,6 @@ The *reference* of a task is its address and the beginning of its random name. T
 find the task in a list, which needs the right to read its mailbox, and leaves 93 bits to guess.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

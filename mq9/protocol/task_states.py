@@ -1,7 +1,5 @@
 """The states of a task, and the groups of states that brokers and clients test for."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final
 

@@ -3,8 +3,6 @@
 `requests.decode` comes here only after its decoder has failed, so a correct request pays nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from difflib import get_close_matches
 from functools import cache

@@ -4,8 +4,6 @@ Only a new request is refused for one (`Origin.is_request`). Earlier releases ha
 messages, and these must still be delivered, redriven and passed on.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -3,8 +3,6 @@
 Steps report it, and the broker adds it up for each task and its subtasks.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """A clock and an event loop that a test controls."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import threading

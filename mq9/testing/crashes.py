@@ -3,8 +3,6 @@
 The report says what the function repeats or observes differently.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Callable, Mapping

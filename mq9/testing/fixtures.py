@@ -3,8 +3,6 @@
 pytest_plugins = ["mq9.testing.fixtures"]
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

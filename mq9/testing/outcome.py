@@ -1,7 +1,5 @@
 """What a test sees of a simulated task."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 

@@ -5,8 +5,6 @@ steps. Each run passes the plan again. So whatever else the plan calls is repeat
 not see functions that are written in C.
 """
 
-from __future__ import annotations
-
 import gc
 import inspect
 import sys

@@ -3,8 +3,6 @@
 The first run that reaches a point is the oracle for all later ones.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from mq9.client.replay.journal import SLEEP

@@ -6,8 +6,6 @@ Otherwise a sleep might not have begun, and would begin after the jump. Or a wor
 the task, and lose its lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final, NamedTuple

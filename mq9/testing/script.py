@@ -1,7 +1,5 @@
 """What a test says about the world of a function: answers, results of subtasks, and signals."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, TypedDict

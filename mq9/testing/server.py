@@ -8,8 +8,6 @@
 Clients connect to it through a socket on 127.0.0.1, as they do in production.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading
@@ -18,7 +16,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from broker_node.installed import FullBroker
 from mq9.client.data.times import Duration, seconds
@@ -45,7 +43,6 @@ HOST: Final = "127.0.0.1"
 _TIMEOUT_S: Final = 60.0  # for the start and each step; only an error takes longer
 # a broker continues a parent at most so long after the end of its first child
 _SIBLINGS_S: Final = 60.0
-T = TypeVar("T")
 
 
 class RunningClock(ManualClock):
@@ -220,7 +217,7 @@ class MemoryServer:
     ) -> None:
         self.stop()
 
-    def on_loop(self, call: Callable[[], T]) -> T:
+    def on_loop[T](self, call: Callable[[], T]) -> T:
         """Run `call` on the event loop of the server, and return its result."""
         result: Future[T] = Future()
 

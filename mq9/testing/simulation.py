@@ -7,14 +7,12 @@ production. stand_in.py answers its requests. When all tasks wait, the clock mov
 at which something happens.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any, Final, TypeVar, Unpack
+from typing import Any, Final, Unpack
 
 from mq9.client.consumers.consumer import CLEAN_UP_S
 from mq9.client.data.wire import Payload
@@ -34,8 +32,6 @@ RUNS_MAX: Final = 1000  # of one task; an endless loop around a wait reaches thi
 # up at once.
 QUIET_S: Final = 0.1
 QUIET_SLICES: Final = 10
-
-Result = TypeVar("Result")
 
 
 async def simulate(
@@ -58,7 +54,7 @@ def simulate_sync(
     return run_to_end(simulate(function, payload, **script))
 
 
-def run_to_end(work: Coroutine[Any, Any, Result]) -> Result:
+def run_to_end[Result](work: Coroutine[Any, Any, Result]) -> Result:
     """`asyncio.run`, also in a thread that has an event loop."""
     if running_loop() is None:
         return asyncio.run(work)

@@ -6,8 +6,6 @@ docs/protocol/basics.md has the commands. This stand-in has no limits, no rights
 requests and no seals.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable
 from dataclasses import dataclass

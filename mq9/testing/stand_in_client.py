@@ -1,14 +1,12 @@
 """A real client whose requests go to the stand-in, and the worker of one run."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import math
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from mq9.client.agents.functions import Function
 from mq9.client.agents.workers import Workers
@@ -35,8 +33,6 @@ URL: Final = "nats://simulation.invalid"  # nothing connects to it
 CRASH_GRACE_S: Final = 2.0
 LEASE_S: Final = 30
 
-Result = TypeVar("Result")
-
 
 class _StandInConnection(Connection):
     def __init__(self, simulation: Simulation, run: SimulatedRun | None) -> None:
@@ -46,7 +42,7 @@ class _StandInConnection(Connection):
         self._stand_in = simulation.stand_in
         self._worker = run
 
-    async def call(
+    async def call[Result](
         self,
         attempts: Attempts,
         subject: str,

@@ -6,8 +6,6 @@ The clock stands still until `skip` moves it. This module knows nothing of what 
 function, as a broker does not.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import time

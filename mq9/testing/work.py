@@ -9,8 +9,6 @@ time slices that end after some milliseconds end here too. What the test passes 
 between two runs of the loop is one iteration.
 """
 
-from __future__ import annotations
-
 import sys
 from types import FrameType
 from typing import Final, Self

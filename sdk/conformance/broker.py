@@ -1,7 +1,5 @@
 """A broker that answers as a test says: a subscriber of all mq9 subjects behind a plain NATS server."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """Runs each test of this folder with the driver of each SDK, and prints which behaviours they have."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Finds the programs in the documentation of the SDKs, and the commands that run them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Collection

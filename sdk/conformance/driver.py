@@ -1,7 +1,5 @@
 """Controls the driver program of an SDK. README.md describes the lines that both exchange."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """Generates values as JSON text, and compares them without the JSON code of any client."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from decimal import Decimal

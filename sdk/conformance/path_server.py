@@ -1,7 +1,5 @@
 """A NATS server for the tests of paths: it greets as a test says, records its clients, and answers each request."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

@@ -1,7 +1,5 @@
 """The defaults of the Python client, with the keys of vectors/defaults.json."""
 
-from __future__ import annotations
-
 from inspect import signature
 from typing import Any, Final
 

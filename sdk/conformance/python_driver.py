@@ -1,7 +1,5 @@
 """The driver of the Python client, the reference for all others: calls the client as JSON lines on standard input say."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import inspect

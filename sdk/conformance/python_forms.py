@@ -1,7 +1,5 @@
 """The programs of test_forms.py in Python. Each other driver has the same ones."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 

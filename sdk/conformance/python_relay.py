@@ -1,7 +1,5 @@
 """The relay of the Python client: an ordinary worker that passes tasks on. See README.md."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

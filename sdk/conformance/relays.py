@@ -1,7 +1,5 @@
 """Runs the relay of an SDK: an ordinary worker that passes tasks on. README.md describes it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

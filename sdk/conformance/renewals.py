@@ -1,7 +1,5 @@
 """Credentials that change while a client runs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -10,8 +10,6 @@ The `script` of a run has operations, and `then` of each lists what must follow 
 an operator can decide the pause, "decide" follows, with the names of the arguments that differ.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

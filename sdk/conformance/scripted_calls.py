@@ -1,7 +1,5 @@
 """A client of a scripted broker, and replies about tasks and task groups for its script."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

@@ -3,8 +3,6 @@
 To add a language, write its driver (README.md) and add a row here.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The agents of the tests for encryption, with the keys of vectors/sealed.json."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any, Final

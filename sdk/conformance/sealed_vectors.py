@@ -3,8 +3,6 @@
 The tests also use these functions to play a broker that alters what it stores.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from pathlib import Path

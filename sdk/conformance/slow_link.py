@@ -1,7 +1,5 @@
 """A TCP proxy with a limited rate in each direction."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """What the tests of steps and waits share: a model, a broker with a clock, and the suite's side of a step."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Iterator

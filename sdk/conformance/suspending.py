@@ -4,8 +4,6 @@ The fixtures of test_stored_tasks.py replay these calls, and the programs of eac
 `FORMS` names: change none of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A proxy that records the requests of a client."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

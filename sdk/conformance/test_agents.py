@@ -1,7 +1,5 @@
 """The address of an agent follows from its name, and only the programs that know its key can read its mailbox."""
 
-from __future__ import annotations
-
 import json
 import re
 import stat

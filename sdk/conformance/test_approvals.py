@@ -1,7 +1,5 @@
 """Who may answer a question, who has answered it, and answers that the worker refuses."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What ends an attempt and what does not: a paused process, a cancellation, a new message with the same key."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Time limits and retries for each attempt."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

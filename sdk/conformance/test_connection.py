@@ -1,7 +1,5 @@
 """Connections that are refused, break, or go silent: every call succeeds or fails within its deadline."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """Consumers: each message is handled once, and no message is lost or stays leased."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from typing import Any

@@ -1,7 +1,5 @@
 """The files of the NATS tools with the key of a user."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """All clients have the defaults of one table."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Delayed messages and tasks that are canceled and moved."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

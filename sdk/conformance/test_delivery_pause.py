@@ -1,7 +1,5 @@
 """A worker that is running when its mailbox is paused."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Each package of `make dist` can be installed outside the repository, and the first program of its README then works."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The examples in the documentation of the SDKs print the documented output. The packages work with the usual tools."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A worker that drains hands its task over between two steps, or else finishes it."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

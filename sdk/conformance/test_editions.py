@@ -1,7 +1,5 @@
 """Each client reads MQ9_EDITION (docs/reference/compatibility.md)."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """A worker says whether a reason has the text of an exception, which outsiders must not get."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """An operator takes an agent out of routing, and puts it back."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """Fair keys, and the limits of a mailbox for keys and for the rate."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

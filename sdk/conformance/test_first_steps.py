@@ -1,7 +1,5 @@
 """What a new program needs first: credentials from the environment, names of agents, and why a task waits or has failed."""
 
-from __future__ import annotations
-
 import secrets
 from contextlib import closing
 from typing import Any

@@ -1,7 +1,5 @@
 """A group with fixed tags ignores all other messages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

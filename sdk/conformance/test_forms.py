@@ -3,8 +3,6 @@
 python_forms.py has the programs. Each one ends with a wait for the signal `end`.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 from uuid import UUID

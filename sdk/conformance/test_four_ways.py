@@ -1,7 +1,5 @@
 """What a caller can do with a task: local, across a link, sealed, and both."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -4,8 +4,6 @@ A block whose first line names a file belongs to the reader's tests. Each other 
 that the page shows below its tabs. One run of the compiler builds all programs of a language.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

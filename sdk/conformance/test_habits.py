@@ -1,7 +1,5 @@
 """Workers that cannot begin, and the habits of single languages."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from contextlib import closing

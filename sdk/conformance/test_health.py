@@ -1,7 +1,5 @@
 """A client says whether it is connected, and why not."""
 
-from __future__ import annotations
-
 from itertools import groupby, pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """All agents of a client share one lease: docs/design/liveness.md. A reconnect triggers the heartbeat of each test."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

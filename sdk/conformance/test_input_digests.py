@@ -4,8 +4,6 @@ In vectors/inputs.json, the digest of each of the `payloads` is the SHA-256 of `
 its form for the `msg_id` order-7, and the keys `old` and `new` of vectors/sealed.json.
 """
 
-from __future__ import annotations
-
 import json
 from hashlib import sha256
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Several programs run one agent. docs/design/liveness.md lists the duties of a client."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """The Java client has its own NATS connection."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from pathlib import Path

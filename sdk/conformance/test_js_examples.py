@@ -1,7 +1,5 @@
 """The agents in sdk/js/examples, with the newest releases of their frameworks and a kill after each call."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The npm package as a program has it: only its packed files, with the tools of its users."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Live output: a function emits parts, and callers read them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,8 +4,6 @@ Tasks cross all workers while tokens expire, certificates are renewed, a broker 
 link becomes slow. MQ9_RELAYS=python,go selects languages; by default, all that are installed run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """A request or its reply is lost: a call reports success if the broker has done what it asks for, and only then."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable

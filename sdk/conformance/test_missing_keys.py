@@ -3,8 +3,6 @@
 The translator has an old and a new key. Each mailbox permits only one failed attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager

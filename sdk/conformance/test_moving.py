@@ -1,7 +1,5 @@
 """A connection moves to the broker that has its mailboxes: in a real cluster, with TLS, and in a tenant."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Callable

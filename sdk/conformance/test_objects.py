@@ -1,7 +1,5 @@
 """Files and large results, which travel by reference: docs/build/web.md."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

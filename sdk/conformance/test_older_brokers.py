@@ -1,7 +1,5 @@
 """Workers with brokers that store no journal order, as during a rolling upgrade from 0.6."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any, cast

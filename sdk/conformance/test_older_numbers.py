@@ -1,7 +1,5 @@
 """A task that release 0.9 has begun with a rounded number finishes without a repeated step."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tasks that the broker and a client of the previous release have suspended finish without a repeated step."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

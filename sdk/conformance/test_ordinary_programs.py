@@ -1,7 +1,5 @@
 """Ordinary programs neither lose nor repeat work: they cancel calls, block, send large messages, and end at any time."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """What a function and a caller see while the broker is silent or unreachable."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable

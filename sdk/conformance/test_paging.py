@@ -1,7 +1,5 @@
 """`watch`, `query` and `query_all` return every message, whichever bound cuts a reply."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A client stays on the path that it was given (docs/design/clients.md#paths). The servers are scripted."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator

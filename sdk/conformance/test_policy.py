@@ -1,7 +1,5 @@
 """What workers do when the content policy rejects what they send. A scripted broker answers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """What each call sends, and how the client reads the replies. A scripted broker answers, so no test needs an mq9 broker."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

@@ -1,7 +1,5 @@
 """A rate limit of a grant is an error of its own, with a time to retry."""
 
-from __future__ import annotations
-
 import pytest
 
 from sdk.conformance.driver import DriverError

@@ -1,7 +1,5 @@
 """A subtask for the name of an agent in a cluster that is not available."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

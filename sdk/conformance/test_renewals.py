@@ -1,7 +1,5 @@
 """Tokens, passwords and certificates change while a client runs."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """An operator decides a pause, finds replay warnings, and corrects an input."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A replay observes what the first run has observed, or the task pauses. docs/design/replay.md has the rules."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

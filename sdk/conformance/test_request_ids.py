@@ -1,7 +1,5 @@
 """A client repeats a change with the same request id. A scripted broker answers."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """How long finished tasks stay, and accepted work in a full mailbox."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

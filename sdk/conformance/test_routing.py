@@ -1,7 +1,5 @@
 """A capability works in place of an address. docs/design/routing.md#clients has the contract."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """Schedules: the broker stores a message by a cron expression, at an interval, or once."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from zoneinfo import ZoneInfo

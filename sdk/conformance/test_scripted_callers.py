@@ -1,7 +1,5 @@
 """Calls with several requests: live output, task groups, pages of schedules, and removals. A scripted broker answers."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from datetime import UTC, datetime

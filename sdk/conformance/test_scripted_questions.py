@@ -1,7 +1,5 @@
 """The questions of a task group, with a scripted broker."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

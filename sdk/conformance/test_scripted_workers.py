@@ -1,7 +1,5 @@
 """What a worker does for live output and for the limits of a message. A scripted broker answers."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import time

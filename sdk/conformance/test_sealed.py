@@ -1,7 +1,5 @@
 """Sealed messages and their keys: docs/design/encryption.md."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import textwrap

@@ -1,7 +1,5 @@
 """Sealed agents that work together: docs/design/encryption.md."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Sealed tasks, also with a broker that alters them, and what a broker stores of them: docs/design/encryption.md."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

@@ -1,7 +1,5 @@
 """Loops with `receive` end with SIGTERM: the programs of docs/reference/loops.md."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

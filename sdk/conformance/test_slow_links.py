@@ -1,7 +1,5 @@
 """Deadlines measure progress: a slow link loses no call, and a dead one still ends it."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 

@@ -1,7 +1,5 @@
 """The JAR of the Java client in a service of Spring Boot: spring/Shop.java."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Which calls share an idempotency key or a subtask, and what a retry changes."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A function continues where it has stopped: steps, their output, and the ends of a task. docs/build/steps.md is the manual."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

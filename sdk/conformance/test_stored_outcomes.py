@@ -1,7 +1,5 @@
 """Types and releases lose no result and no answer, and a question blocks no subtask."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

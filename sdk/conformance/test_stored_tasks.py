@@ -3,8 +3,6 @@
 tests/storage/suspended/record.py writes the fixtures, so these tests build no earlier client.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

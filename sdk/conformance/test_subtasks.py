@@ -1,7 +1,5 @@
 """Agents pass work on: subtasks, values with files, and questions with choices. docs/build/tasks.md is the manual."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

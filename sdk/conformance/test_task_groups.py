@@ -1,7 +1,5 @@
 """Many tasks with one status and one cancellation."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

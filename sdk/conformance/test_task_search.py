@@ -1,7 +1,5 @@
 """Tasks are found, repaired and deleted by the ids of their callers. docs/design/tasks.md#search has the protocol."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

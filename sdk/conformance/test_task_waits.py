@@ -1,7 +1,5 @@
 """A task waits without a worker: for a time, for subtasks, for a signal and for an answer. docs/build/steps.md is the manual."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

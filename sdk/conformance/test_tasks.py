@@ -1,7 +1,5 @@
 """Tasks, sessions and agents. Workers and callers can be programs in different languages."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tenants, consumers of a pattern, and filters for agents."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from secrets import token_hex

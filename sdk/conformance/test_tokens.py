@@ -1,7 +1,5 @@
 """A caller derives a token for a web page. tests/protocols/http/test_pages.py has what it permits."""
 
-from __future__ import annotations
-
 import pytest
 
 from sdk.conformance.driver import Driver, DriverError

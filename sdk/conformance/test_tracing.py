@@ -1,7 +1,5 @@
 """The spans of a worker with the OpenTelemetry SDK of its language, and its headers without one."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -8,8 +8,6 @@ Its mailboxes exist for values without a type (`any`), and for two records (`ord
     LANGUAGE.KIND.call   sends its input to the mailbox in its tag, as input, signal and answer, and returns the result
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """A value arrives as it was sent: docs/design/clients.md#values."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Calls that wait: for many tasks, for a broker that is slow, and while the client ends."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any, Final

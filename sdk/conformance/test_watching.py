@@ -1,7 +1,5 @@
 """Watching the registry and the public directory: a snapshot, and then the changes."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from uuid import uuid4

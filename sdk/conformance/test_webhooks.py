@@ -1,7 +1,5 @@
 """Webhooks are set, read and removed. The mailboxes get no message, so the broker makes no call."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

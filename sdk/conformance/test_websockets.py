@@ -1,7 +1,5 @@
 """The clients for Go and JavaScript do not use the WebSocket transport of a NATS library."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

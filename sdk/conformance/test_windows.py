@@ -1,7 +1,5 @@
 """Windows: single messages arrive without a request, and none is lost or repeated if the consumer stops or reconnects."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

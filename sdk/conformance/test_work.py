@@ -1,7 +1,5 @@
 """Finished work is not thrown away, and work is not repeated for nothing."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

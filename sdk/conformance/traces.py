@@ -1,7 +1,5 @@
 """Collects the spans of brokers, and checks how the spans of a trace belong together."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The four ways between a caller and its agent, and their exceptions, which the manual lists."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Iterator

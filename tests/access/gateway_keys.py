@@ -1,7 +1,5 @@
 """An access document with tenants, and the API keys that their users show at gateways."""
 
-from __future__ import annotations
-
 from broker_node.access.rules.identities import new_api_key
 from mq9.access.tenants import grants_of
 

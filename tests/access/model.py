@@ -4,8 +4,6 @@ Patterns have at most three tokens. Subjects have up to four, and may contain th
 a pattern that matches all these subjects of another pattern also matches every other subject of it.
 """
 
-from __future__ import annotations
-
 from itertools import product
 from typing import Final, NamedTuple
 

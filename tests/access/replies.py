@@ -1,7 +1,5 @@
 """Sends a command as some user, and returns the reply or its error code."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from mq9.testing.broker import InProcessClient, header_block

@@ -1,7 +1,5 @@
 """Collects the situations of all `later_situations.py` files: see tests/support/later.py."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The keys of two tenants, and their clients on brokers in this process."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker_node.access.rules.identities import new_api_key

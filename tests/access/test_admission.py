@@ -1,7 +1,5 @@
 """`admit` stays the only entrance, and no origin or fast path ignores an option. The cases are generated from the options."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from functools import cache

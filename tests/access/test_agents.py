@@ -1,7 +1,5 @@
 """`client.agent` with access control: grants instead of the agent key, and no mail of other agents."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

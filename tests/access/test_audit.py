@@ -1,7 +1,5 @@
 """The audit log of a real server: refused clients, changes of access, who may read it, and `mq9 audit`."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

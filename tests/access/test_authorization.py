@@ -1,7 +1,5 @@
 """The broker remembers which commands a client may use, and decides the same as without its memory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

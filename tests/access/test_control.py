@@ -1,7 +1,5 @@
 """Access control of a real server: credentials, grants, and changes of the document."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import urllib.request

@@ -1,7 +1,5 @@
 """Every way to use a mailbox or a subject needs the same grant as the direct one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

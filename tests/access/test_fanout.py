@@ -1,7 +1,5 @@
 """A message with thousands of subscribers, or thousands of timers, do not hold the event loop."""
 
-from __future__ import annotations
-
 import pytest
 
 from mq9.testing.work import ITERATION_CALLS_MAX, WorkCounter

@@ -1,7 +1,5 @@
 """Grants select the agents that a user finds, on every way. tests/cluster/test_discovery_visibility.py compares the scores."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import product
 from typing import Any

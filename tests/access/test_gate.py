@@ -1,7 +1,5 @@
 """The list of all ways to read or change something, each with the grant that it needs. A way that is not in the list fails."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """No key of a tenant reaches another tenant, at any gateway."""
 
-from __future__ import annotations
-
 import uuid
 from pathlib import Path
 

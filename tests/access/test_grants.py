@@ -1,7 +1,5 @@
 """Who may do what: the examples of docs/run/access.md, conditions, and errors in a line."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime
 from pathlib import Path

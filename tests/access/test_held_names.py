@@ -1,7 +1,5 @@
 """A name belongs to its agent also while it is stopped, on one broker and in a cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

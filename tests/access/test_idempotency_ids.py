@@ -1,7 +1,5 @@
 """With access control, idempotency ids belong to users: nobody can take the ids of another user."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

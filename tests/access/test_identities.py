@@ -1,7 +1,5 @@
 """API keys, nkeys and certificates, and the `user` lines of the access document."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import ssl

@@ -1,7 +1,5 @@
 """Instances of an agent with signatures, quotas and older clients, on one broker and in a cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from mq9.testing.broker import InProcessClient

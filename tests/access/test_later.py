@@ -1,7 +1,5 @@
 """Everything that acts later has the present rights of its user. The cases are generated from the activities of the broker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import cycle
 

@@ -1,7 +1,5 @@
 """What acts later for a user of OAuth has the groups of that user's latest login."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from hashlib import sha256
 from typing import Any

@@ -1,7 +1,5 @@
 """The reader of the access document: each kind of line means the same with a comment as without one."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """MAILBOX.LS with a search: only operators find private mailboxes, and the pages contain each mailbox once."""
 
-from __future__ import annotations
-
 import base64
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Rights and idempotency ids belong to the data: also after a backup was restored, and several workers serve it."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Clients receive the same messages as from a nats-server with the same permissions."""
 
-from __future__ import annotations
-
 import json
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`mq9 grant convert`: after the conversion, clients of a nats-server may do the same in mq9, and the rest is named."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Logins with the key of a NATS user: the client signs the nonce of its connection."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

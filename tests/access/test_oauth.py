@@ -1,7 +1,5 @@
 """OAuth access tokens with real keys, and key sets from files and from HTTP servers that misbehave."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

@@ -1,7 +1,5 @@
 """A login with the operator key lasts only while the broker's file has this key."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

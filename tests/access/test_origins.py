@@ -1,7 +1,5 @@
 """Each origin of a message, and each thing that acts later, has a decision about rights. A new one without a decision fails."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

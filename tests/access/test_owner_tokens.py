@@ -1,7 +1,5 @@
 """Owner tokens are shown to nobody except the client that has sent them: not even to an operator who may read everything."""
 
-from __future__ import annotations
-
 import re
 import urllib.request
 from pathlib import Path

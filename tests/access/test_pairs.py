@@ -1,7 +1,5 @@
 """Every kind of subscriber gets the messages of every kind of publisher, while all the other kinds subscribe too."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Passwords: real Argon2id hashes, verified in real threads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from queue import SimpleQueue
 

@@ -1,7 +1,5 @@
 """MAILBOX.MATCH finds what a client may read, and no private address."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

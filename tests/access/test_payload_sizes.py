@@ -1,7 +1,5 @@
 """`max-bytes` of a grant limits the bytes of a payload, however a request encodes them."""
 
-from __future__ import annotations
-
 import base64
 
 import pytest

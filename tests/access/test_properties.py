@@ -1,7 +1,5 @@
 """Random grants decide like the model. `make fuzz` runs many more examples."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import product
 from typing import Any

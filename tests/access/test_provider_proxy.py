@@ -1,7 +1,5 @@
 """A provider that the broker reaches through `https_proxy`."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 

@@ -1,7 +1,5 @@
 """Quotas of users, and the limits of one network without access control."""
 
-from __future__ import annotations
-
 from itertools import count
 from math import inf
 

@@ -1,7 +1,5 @@
 """A refusal has a time to retry exactly if a retry can succeed."""
 
-from __future__ import annotations
-
 import pytest
 
 import mq9

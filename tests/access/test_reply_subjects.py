@@ -1,7 +1,5 @@
 """The answer of a service cannot do what the client that has asked may not do."""
 
-from __future__ import annotations
-
 from tests.support.later import BOSS_KEY, EVE_KEY, BrokersWithUsers
 
 GRANTS = (

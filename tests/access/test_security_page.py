@@ -1,7 +1,5 @@
 """Every line of docs/contributing/security.md has a command that checks it, and the command runs something."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What clients share: however much one user takes, there is something for the next one."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from queue import SimpleQueue

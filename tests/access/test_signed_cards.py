@@ -1,7 +1,5 @@
 """`trust` and `require` lines, on one broker and in a cluster."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

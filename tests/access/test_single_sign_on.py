@@ -1,7 +1,5 @@
 """Access tokens with 200 groups and with a new key, at the ports of a real cluster."""
 
-from __future__ import annotations
-
 import http.client
 from contextlib import closing
 from uuid import UUID

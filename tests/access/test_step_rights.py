@@ -1,7 +1,5 @@
 """Steps, waits and signals with grants, tenants, quotas, the audit log, and brokers of the previous release."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from broker_node.storage.interface import Table

@@ -1,7 +1,5 @@
 """What counts as a removed user, when a stop ends, and what the operator may do and see."""
 
-from __future__ import annotations
-
 import json
 import urllib.request
 

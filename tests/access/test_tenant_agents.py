@@ -1,7 +1,5 @@
 """In a tenant, a registration without a mailbox gets the address that the program of the agent computes."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

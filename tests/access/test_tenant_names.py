@@ -1,7 +1,5 @@
 """No name of a tenant is a name outside it, or a second name inside it."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

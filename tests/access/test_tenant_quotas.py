@@ -1,7 +1,5 @@
 """The quota of a tenant holds on every way, for all its users together, and for the whole cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 

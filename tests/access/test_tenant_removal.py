@@ -1,7 +1,5 @@
 """A removed tenant leaves nothing, and a tenant lists its own work."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """Two tenants use the same names, and neither finds or reaches the other. Their lines are those of earlier releases."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

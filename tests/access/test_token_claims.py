@@ -1,7 +1,5 @@
 """The groups in a token, as providers write them, and the lines that name them."""
 
-from __future__ import annotations
-
 import jwt
 import pytest
 

@@ -1,7 +1,5 @@
 """Every way to a mailbox has the same result: without the grant, with one for another mailbox, and with conditions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

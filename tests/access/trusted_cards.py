@@ -1,7 +1,5 @@
 """A signed agent card, the access lines that trust its key, and registries that check it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jwt.algorithms import ECAlgorithm

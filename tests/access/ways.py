@@ -1,7 +1,5 @@
 """Every way in which a message can reach a mailbox: one function each, listed in `WAYS`."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """Lets the previous release write a cluster as it is after a long time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The processes and disks of the aged cluster, started with the commands of an operator."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

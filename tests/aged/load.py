@@ -1,7 +1,5 @@
 """Traffic from stock nats-py, with a ledger of all that the cluster has confirmed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

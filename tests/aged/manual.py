@@ -1,7 +1,5 @@
 """The sections of docs/run/, and a way to run their commands as they are written."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Mapping

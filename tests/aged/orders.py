@@ -1,7 +1,5 @@
 """A program for any release: `begin FILE` suspends paid orders, and `finish FILE` ends them."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Each section of docs/run/ has a procedure here, or a reason why it has none."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """What an operator does for each section of docs/run/. plan.py has the order."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 from zlib import crc32

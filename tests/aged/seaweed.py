@@ -1,7 +1,5 @@
 """SeaweedFS from conda-forge: a real S3 server, which uses only the loopback interface."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ MQ9_TEST_AGED names a folder that keeps the aged data between runs. MQ9_TEST_SEC
 expression for the sections that follow the upgrade. With `-s`, the test prints its progress.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -1,7 +1,5 @@
 """Waits for the state of real processes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """The C and the Python version of the inner loops, and input for comparing them."""
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from types import ModuleType

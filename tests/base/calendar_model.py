@@ -1,7 +1,5 @@
 """The times of cron expressions without a cron library: look at a wall clock every quarter of an hour."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from functools import cache

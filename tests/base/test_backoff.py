@@ -1,7 +1,5 @@
 """Both forms of the backoff give the same pauses."""
 
-from __future__ import annotations
-
 from mq9.common.base.backoff import next_pause, pause_after
 
 

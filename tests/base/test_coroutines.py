@@ -1,7 +1,5 @@
 """The same awaitables with and without an event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Cron expressions and time zones as people write them, and their times when the clocks change."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from datetime import datetime
 from zoneinfo import ZoneInfo

@@ -1,7 +1,5 @@
 """Garbage collections stay short, and old reference cycles are freed all the same."""
 
-from __future__ import annotations
-
 import gc
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The C functions of broker_node/base/_loops.c return the same results as the Python functions of broker_node/base/loops.py."""
 
-from __future__ import annotations
-
 from itertools import product
 from operator import itemgetter
 from types import SimpleNamespace

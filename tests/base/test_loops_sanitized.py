@@ -1,7 +1,5 @@
 """The C functions neither read nor write outside of their memory: the tests of test_loops.py run with sanitizers."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The functions for replicated slots write the rows that `ShardLog` reads."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import example, given

@@ -3,8 +3,6 @@
 They write the rows of docs/design/jetstream.md#streams.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A schedule follows the newer of two time zone databases."""
 
-from __future__ import annotations
-
 import zoneinfo
 from datetime import datetime, timedelta
 from importlib.resources import files

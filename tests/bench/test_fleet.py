@@ -1,7 +1,5 @@
 """The benchmark of a fleet runs through all its phases. No figure is asserted."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

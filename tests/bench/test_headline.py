@@ -1,7 +1,5 @@
 """The figures of the README are those of the page of benchmarks, and their command works. No figure is asserted."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

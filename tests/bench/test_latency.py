@@ -1,7 +1,5 @@
 """The benchmark of latency runs through. No figure is asserted."""
 
-from __future__ import annotations
-
 import math
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The load generator of `make bench` counts messages correctly. The tests check no speed."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The brokers in lockstep complete each kind of operation."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

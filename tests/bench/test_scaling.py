@@ -1,7 +1,5 @@
 """The measurement of a growing cluster runs through and finds what it looks for. No figure is asserted."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The benchmark of steps runs through, and names the peers that it leaves out. No figure is asserted."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The benchmark of workloads runs through. No figure is asserted."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

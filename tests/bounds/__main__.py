@@ -6,8 +6,6 @@
 A bound gets its value at import, so each suite and each seed needs a new process.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

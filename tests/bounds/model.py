@@ -1,7 +1,5 @@
 """Stores random data in a broker, and keeps the same data in plain lists."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterable

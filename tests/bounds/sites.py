@@ -1,7 +1,5 @@
 """A broker or a cluster with the data of a model, and one user's ways to reach it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The tests that run with tiny bounds, and the bounds that each suite keeps at their usual size."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 

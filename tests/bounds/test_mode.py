@@ -1,7 +1,5 @@
 """The seed makes bounds tiny in each process, and nothing else does."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

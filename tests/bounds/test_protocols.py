@@ -1,7 +1,5 @@
 """The property of test_readers.py for JetStream, key-value buckets, Kafka, MQTT, AMQP and v1."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 

@@ -4,8 +4,6 @@ The data is random, and crosses every bound that `make bounds` shrinks. A reader
 if it says so. Each function checks one way, and leaves the data of the model unchanged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

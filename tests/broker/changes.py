@@ -1,7 +1,5 @@
 """An example of each command whose reply is recorded, and the mailbox in which it succeeds."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from broker_node.commands.request import Effect

@@ -4,8 +4,6 @@ host            host(**settings) -> a server in this process, on a free port, wi
 hosted          such a server with default settings
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

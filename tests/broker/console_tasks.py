@@ -1,7 +1,5 @@
 """A mailbox whose tasks a test works on by hand, and a tab in which its owner is logged in."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs a server with options that it must refuse."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

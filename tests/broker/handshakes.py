@@ -1,7 +1,5 @@
 """The first bytes of a connection: PROXY headers, and the upgrade to WebSocket."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 UPGRADE = (

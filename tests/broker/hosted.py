@@ -6,8 +6,6 @@ hosted.pass_time(11)                # the server has checked all deadlines when 
 hosted.on_loop(lambda: len(hosted.server.clients.sessions))
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Asserts that the idle check of tests/support/idle.py reports a leak."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

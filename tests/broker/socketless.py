@@ -1,7 +1,5 @@
 """A real connection, session, router and broker in memory. The transport records what is written."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

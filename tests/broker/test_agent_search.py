@@ -1,7 +1,5 @@
 """Searches for agents over HTTP: pages, filters, the forms of ARD, and who may search."""
 
-from __future__ import annotations
-
 import base64
 import json
 import urllib.error

@@ -1,7 +1,5 @@
 """The alternates of secrets: their settings, and how an operator sees that a client uses one."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """Which headers a NATS connection encodes as ASCII, on one broker and through another one."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

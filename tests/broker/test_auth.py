@@ -1,7 +1,5 @@
 """Authentication by user, password and token, and the cost of guessing."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

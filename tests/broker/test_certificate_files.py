@@ -1,7 +1,5 @@
 """Files with certificates: accepted formats, wrong content, and files that are renewed one after the other."""
 
-from __future__ import annotations
-
 import shutil
 import ssl
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """After a hundred thousand connections, the server uses as many descriptors and as much memory as before."""
 
-from __future__ import annotations
-
 import os
 import struct
 from concurrent.futures import ThreadPoolExecutor

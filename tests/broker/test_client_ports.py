@@ -1,7 +1,5 @@
 """An isolated broker closes its ports and opens them again, although its network is broken."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -1,7 +1,5 @@
 """After a correction of the clock, stored times differ from real time. Clients send and get only real time."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Real brokers on a machine whose clock is wrong, and is corrected while they run, or while they are stopped."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The connection in situations that real sockets do not reproduce reliably."""
 
-from __future__ import annotations
-
 import shutil
 import ssl
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The web console: its HTTP paths, logins through the monitoring port, and its pages in a real browser."""
 
-from __future__ import annotations
-
 import json
 import re
 import urllib.error

@@ -1,7 +1,5 @@
 """Single sign-on in the console: a person at a real provider, and the broker's part with providers that differ or fail."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """The console follows the cursor of a cut reply, or says that it has stopped."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The console works behind a proxy that forwards only its path, as the chart's Ingress does."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_node.monitor.http import PAGES

@@ -1,7 +1,5 @@
 """What a person approves in the console is what she has seen, and her answer is what she has entered."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

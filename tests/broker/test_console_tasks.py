@@ -1,7 +1,5 @@
 """Tasks in the web console, in a real browser: answers, the page of a task, and the search."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Stopping a server: it notifies clients, loses nothing, does not wait in vain, and exits with 0."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

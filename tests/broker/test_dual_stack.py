@@ -1,7 +1,5 @@
 """The host `::` accepts IPv6 and IPv4 on every port, and an IPv4 client keeps its usual address."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from pathlib import Path

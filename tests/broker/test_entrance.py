@@ -1,7 +1,5 @@
 """How a NATS connection begins: PROXY headers and TLS-first, and what both sides learn of a mismatch."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import socket

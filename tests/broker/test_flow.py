@@ -1,7 +1,5 @@
 """Flow control: limits for slow clients, incomplete input, and an overloaded broker."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """A broker that stops replies to all requests that it has read, and ends each connection where its client loses none."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

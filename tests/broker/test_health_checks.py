@@ -1,7 +1,5 @@
 """The health checks of load balancers pass on every port, and leave nothing in the log."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from pathlib import Path

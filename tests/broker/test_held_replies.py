@@ -1,7 +1,5 @@
 """No reply shows a change that a failure can still undo."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 

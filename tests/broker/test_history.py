@@ -1,7 +1,5 @@
 """The history for the charts of the console."""
 
-from __future__ import annotations
-
 from broker_node.monitor.history import POINTS, SPANS_S, History
 
 

@@ -1,7 +1,5 @@
 """The check that runs after every test (tests/support/idle.py) finds leaks of each kind, in this process and in others."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from importlib import import_module

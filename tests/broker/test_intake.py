@@ -1,7 +1,5 @@
 """An overloaded broker slows its busiest connections down, and serves the others."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterator

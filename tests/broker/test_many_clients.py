@@ -1,7 +1,5 @@
 """What the broker sends to all clients delays no single one."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Limits for the memory that all clients share. The servers are real processes with little memory."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import platform

@@ -1,7 +1,5 @@
 """The monitoring port: NATS names and types, page sizes, health, metrics, secrets, and bad HTTP clients."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

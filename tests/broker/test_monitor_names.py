@@ -1,7 +1,5 @@
 """With tenants, the names on monitoring pages need a login."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from contextlib import closing

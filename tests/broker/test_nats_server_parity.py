@@ -4,8 +4,6 @@ Each script is the input of a client after CONNECT. Intended differences have te
 two servers.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Ordinary work drops no reference cycle, which a broker would keep until a rare full collection."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Things that have expired leave nothing behind: no row, no object, and no entry in a dictionary of the broker."""
 
-from __future__ import annotations
-
 import gc
 import math
 from collections import Counter

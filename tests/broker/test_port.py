@@ -1,7 +1,5 @@
 """`Port`, as a new protocol would use it: at the leader of the mailbox, and at another broker."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The server as a process: options, exit codes, log lines, and the limit of file descriptors."""
 
-from __future__ import annotations
-
 import json
 import resource
 import signal

@@ -1,7 +1,5 @@
 """The parser of PROXY headers against the rules of the specification."""
 
-from __future__ import annotations
-
 import pytest
 
 from mq9.common.net.proxy_header import Peer, parse_header

@@ -1,7 +1,5 @@
 """SIGHUP: the broker reads the files for access control and TLS again, and its clients stay connected."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

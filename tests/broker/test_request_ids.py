@@ -1,7 +1,5 @@
 """A repeated change takes effect once, and gets its first reply."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A client that disappears at any step of its protocol is no error of the broker."""
 
-from __future__ import annotations
-
 import signal
 import socket
 from pathlib import Path

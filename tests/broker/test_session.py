@@ -1,7 +1,5 @@
 """Sessions, where nats-server is no reference: states, permissions, limits, and errors for invalid input."""
 
-from __future__ import annotations
-
 import json
 from itertools import takewhile
 

@@ -1,7 +1,5 @@
 """For any input, a session replies or closes, and leaves no state behind."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The sources of settings, their order, and the errors for invalid values."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Where the time slice of a client can end."""
 
-from __future__ import annotations
-
 import pytest
 
 from mq9.common.config.limits import SLICE_S

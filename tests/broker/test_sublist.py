@@ -1,7 +1,5 @@
 """The subscription tree gives the same results as a simple oracle, with warm, cold and full caches."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import product
 

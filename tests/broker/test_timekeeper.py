@@ -1,7 +1,5 @@
 """The broker time of one process continues that of the process before it, whatever has happened to the clock of the machine."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """TLS: INFO in clear text, then the handshake; accepted versions and certificates; misbehaving clients."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import struct

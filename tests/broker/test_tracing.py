@@ -1,7 +1,5 @@
 """One trace covers the sender, the broker and the receiver. All of them are processes that export to a real OTLP receiver."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

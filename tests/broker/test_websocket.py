@@ -1,7 +1,5 @@
 """NATS over WebSocket: allowed origins, invalid frames, slow clients, and the closing handshake."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

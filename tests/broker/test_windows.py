@@ -1,7 +1,5 @@
 """Any NATS client can be a worker: it subscribes, and responds to each message."""
 
-from __future__ import annotations
-
 import asyncio
 
 import nats

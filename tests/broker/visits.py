@@ -1,7 +1,5 @@
 """Short visits of real clients to each port of a broker: they connect, work, make a mistake, and leave."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """An agent card and two keys, and signatures that are made without the code of mq9."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import jwt

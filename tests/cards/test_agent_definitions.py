@@ -1,7 +1,5 @@
 """Definitions of agents in the formats of other programs -> the agents that are registered."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Download of a document by URL, and the addresses that a URL must not reach."""
 
-from __future__ import annotations
-
 import ipaddress
 import json
 from collections.abc import Awaitable, Callable

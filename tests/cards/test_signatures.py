@@ -1,7 +1,5 @@
 """Signatures of cards, compared with the official SDK of A2A."""
 
-from __future__ import annotations
-
 import json
 import random
 import struct

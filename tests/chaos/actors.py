@@ -5,8 +5,6 @@ An actor lives longer than its connections: `on_connected` gives it a new one. A
 waits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

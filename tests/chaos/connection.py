@@ -8,8 +8,6 @@
 It does little work, because it shares two cores with the server that it loads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable

@@ -5,8 +5,6 @@ The same history can be checked at its end (after a kill) or at any moment of it
 trace replays): `guarantees` takes the replies that clients had received by then.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping

@@ -5,8 +5,6 @@ Each line of input is a Task as JSON. The program opens a broker on the director
 time, and writes a Reply as one line of JSON: the content that `read_back` finds, or an error.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

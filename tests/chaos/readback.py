@@ -1,8 +1,6 @@
 """Reads the whole content of a server with a new group, so that the test covers the same code path as clients
 use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

@@ -1,8 +1,6 @@
 """A client that sends one request after the other and records it: for tests that check a server step by
 step."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

@@ -1,8 +1,6 @@
 """The result of a test with faults. All tests count the same things, so that their reports can be
 compared."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass, field, fields
 from typing import Self

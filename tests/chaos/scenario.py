@@ -8,8 +8,6 @@ restart_s = await scenario.crash()       # kill -9, start on the same directory,
 await scenario.finish()                  # the actors finish their work
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

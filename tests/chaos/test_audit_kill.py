@@ -1,7 +1,5 @@
 """kill -9 under load: the store has the event of a change if and only if it has the change."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any, Final

@@ -1,8 +1,6 @@
 """Flipped bits in the data of a stopped server: the server sends no wrong data, `mq9 verify` reports the
 corruption, and a supervisor that restarts the server does not cause endless crashes."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import subprocess

@@ -1,8 +1,6 @@
 """Thousands of clients connect and disconnect, most of them during a request: the server releases all of
 their resources."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

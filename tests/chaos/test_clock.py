@@ -1,8 +1,6 @@
 """An operator changes the machine's clock by an hour or a year: nothing expires too early or too late, and
 leases, long polls and ids do not change."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import pairwise
 

@@ -1,8 +1,6 @@
 """The disk of a server fills up, fails or is slow: its replies stay true, and the possible commands continue
 to work."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

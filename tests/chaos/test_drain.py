@@ -1,7 +1,5 @@
 """SIGTERM under load: the server informs all clients, keeps all acknowledged messages, and exits 0."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from statistics import median

@@ -1,8 +1,6 @@
 """The control tests of all tests with faults: `compare` detects each kind of violation, and reports none
 without a violation."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.chaos.history import (

@@ -1,8 +1,6 @@
 """kill -9 under load and restart, many times: each acknowledged message exists once, and acknowledgements
 stay valid."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

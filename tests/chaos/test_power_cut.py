@@ -5,8 +5,6 @@ disk would have after it. The test compares their content with the replies that 
 sockets before the cut.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

@@ -1,8 +1,6 @@
 """Some clients stop reading. The other clients still get their replies, messages of a queue group go to the
 members that read, and the memory of the server stays within the limit per connection."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """After a power cut at any moment, each task is as its last reply says, and its outputs belong to its state."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections import Counter

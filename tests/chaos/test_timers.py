@@ -1,8 +1,6 @@
 """Many timers expire at the same moment: the work in one iteration of the loop stays bounded, and a SEND waits for
 few iterations."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

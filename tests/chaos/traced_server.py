@@ -1,7 +1,5 @@
 """A server process whose system calls strace records, for simulated power cuts."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

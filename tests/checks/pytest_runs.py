@@ -1,7 +1,5 @@
 """Runs pytest in another process, on test files that a test supplies."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

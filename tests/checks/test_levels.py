@@ -1,7 +1,5 @@
 """The tests that a change selects."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from itertools import product

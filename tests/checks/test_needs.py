@@ -1,7 +1,5 @@
 """A test gets its marks from what it uses, also through fixtures and helpers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

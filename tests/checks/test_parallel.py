@@ -1,7 +1,5 @@
 """`pytest --processes` reports what one process would report, and runs one real cluster at a time in a lane."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

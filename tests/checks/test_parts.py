@@ -1,7 +1,5 @@
 """The six parts: their tests, their packages, and their times."""
 
-from __future__ import annotations
-
 import ast
 import os
 import re

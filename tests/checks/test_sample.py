@@ -1,7 +1,5 @@
 """The fixed set of CI."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
 from itertools import combinations, product
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A skip fails CI unless the list allows it."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Stalls make a test fail that needs luck, and `make check-changed` finds the tests to stall."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

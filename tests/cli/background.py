@@ -1,7 +1,5 @@
 """Runs an `mq9` command in the background, and reads its output."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Starts and ends `mq9 cluster up`, and registers brokers at its meta service."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Runs `mq9` like a user: in its own process, without environment variables of the test run."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

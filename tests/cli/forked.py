@@ -1,7 +1,5 @@
 """Runs a command in a process that has already imported the command line. This takes a tenth of the time of a new process."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """The NKey of one user, and the `.creds` file that the NATS command line has for it."""
 
-from __future__ import annotations
-
 import base64
 import json
 

@@ -1,7 +1,5 @@
 """Stores data of every kind in a server, and reads it again after a conversion or a restore."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """mq9 user, mq9 grant"""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """mq9 agent"""
 
-from __future__ import annotations
-
 import http.server
 import json
 import threading

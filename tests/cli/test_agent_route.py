@@ -1,7 +1,5 @@
 """`mq9 agent route`, its files, and the commands that send to a capability."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from secrets import token_hex

@@ -1,7 +1,5 @@
 """mq9 agent sign, and the way of a signed card through a real server."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What all commands have in common: the choice of the server, and synonyms."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """mq9 task stream, mq9 ack --at, and the limits of a message that returns from the dead letters"""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """mq9 backup and mq9 restore, against running servers, a full disk, corrupt files and an S3 server."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

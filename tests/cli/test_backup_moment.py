@@ -1,7 +1,5 @@
 """A backup of a cluster is of one moment: while it runs, after a stop, after a crash, and with one command for each directory."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

@@ -1,7 +1,5 @@
 """No program that looks at a backup changes it, `mq9 verify` notices a change, and a backup has the mark of its data."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A bulk action fixes its set when it starts, and a list of dead letters says where it stops."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,8 +1,6 @@
 """`pip install .` installs only the client and the command line.
 These tests block the import of all other packages."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tomllib

@@ -1,7 +1,5 @@
 """mq9 cluster, mq9 meta, mq9 broker and mq9 check cluster, against real processes of the meta service."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

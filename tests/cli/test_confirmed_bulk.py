@@ -1,7 +1,5 @@
 """At a terminal, a bulk action changes only the tasks that its question has counted."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select

@@ -1,7 +1,5 @@
 """Saved contexts, and connection options before the command."""
 
-from __future__ import annotations
-
 import stat
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The options --replaces and --temporary."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cli.conftest import Cli

@@ -1,7 +1,5 @@
 """mq9 agent pause, mq9 mailbox pause, and --debounce"""
 
-from __future__ import annotations
-
 import time
 import urllib.request
 

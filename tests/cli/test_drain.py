@@ -1,7 +1,5 @@
 """When `mq9 cluster drain --wait` ends, and what it says. The meta service is that of tests/cluster/test_readiness.py."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_node.cli.clusters.cluster_drain import MOVES_OFF, PATIENCE_S, Drain, wait_for_end

@@ -1,7 +1,5 @@
 """Exit codes, and errors as text or JSON."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """The command line neither sends nor shows a rounded number."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cli.conftest import Cli

@@ -1,7 +1,5 @@
 """The install command in error messages fits the way in which mq9 was installed."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

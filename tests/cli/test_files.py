@@ -1,7 +1,5 @@
 """--file and --save"""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A server, with or without workers, becomes a cluster: clients find everything on the other brokers."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

@@ -1,7 +1,5 @@
 """Owner tokens and task ids are neither in the process list, nor in logs."""
 
-from __future__ import annotations
-
 import importlib
 import logging
 import subprocess

@@ -1,7 +1,5 @@
 """`mq9 mailbox import` and `mq9 send --lines`: files as people save them, wrong lines, and interruptions."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

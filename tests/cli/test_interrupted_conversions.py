@@ -1,7 +1,5 @@
 """After an interrupted conversion, a start deletes no directory that has the only copy of data."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Files with keys in `trust` lines: all their keys count, or there is an error."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

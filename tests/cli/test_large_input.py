@@ -1,7 +1,5 @@
 """Files of any size are read in bounded memory, or refused with their name and the reason."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

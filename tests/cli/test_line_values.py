@@ -1,7 +1,5 @@
 """Which lines become payloads, for `mq9 task submit-many` and `mq9 send --lines`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

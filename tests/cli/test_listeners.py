@@ -1,7 +1,5 @@
 """Each port of a broker has a row in the table of listeners, and so gets all checks."""
 
-from __future__ import annotations
-
 import pytest
 
 from mq9.common.config.listeners import FOR_CLIENTS, LISTENERS, OPTIONAL_FOR_CLIENTS, Listener

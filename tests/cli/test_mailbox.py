@@ -1,7 +1,5 @@
 """mq9 mailbox"""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

@@ -1,7 +1,5 @@
 """mq9 mailbox update, and the limits in mq9 mailbox create"""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cli.conftest import Cli

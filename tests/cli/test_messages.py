@@ -1,7 +1,5 @@
 """mq9 send, fetch, query, ack, delete, watch"""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Contexts and `.creds` files of the NATS command line, with a real broker and a real nats-server."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

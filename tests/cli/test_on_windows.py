@@ -4,8 +4,6 @@ MQ9_TEST_WINDOWS_PYTHON is a command that starts a Python for Windows with the d
 client and of the extra `a2a`, for example `wine /opt/python/python.exe`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

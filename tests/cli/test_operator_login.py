@@ -1,7 +1,5 @@
 """Whoever has started a broker sees its work without a further step, and nobody else does."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

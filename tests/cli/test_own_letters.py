@@ -1,7 +1,5 @@
 """`mq9 dlq` and `mq9 check` see the dead letters that a mailbox keeps itself."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Commands print all pages of a list, or say that they have stopped."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

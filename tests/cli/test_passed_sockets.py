@@ -1,7 +1,5 @@
 """The workers of `mq9 server --workers` pass the socket of a plain NATS client to the one that has its mailbox."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

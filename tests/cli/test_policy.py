@@ -1,7 +1,5 @@
 """mq9 policy, and the content policy of a real server"""
 
-from __future__ import annotations
-
 import json
 import urllib.request
 from pathlib import Path

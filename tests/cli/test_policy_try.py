@@ -1,7 +1,5 @@
 """mq9 policy try and mq9 policy examples, and topics on a real server"""
 
-from __future__ import annotations
-
 import base64
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """No start loses the ACL of its data, and none ignores a changed --access-file."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """An owner sees and removes what fills a mailbox."""
 
-from __future__ import annotations
-
 import pytest
 
 import mq9

@@ -1,7 +1,5 @@
 """A redrive resumes a task, and one bad item does not stop a command for several."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`mq9 dlq redrive` returns a letter to its group, and reports what others have done."""
 
-from __future__ import annotations
-
 import os
 import pty
 import subprocess

@@ -1,7 +1,5 @@
 """A server with a corrupt journal does not start, until `mq9 repair` has accepted the loss."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import subprocess

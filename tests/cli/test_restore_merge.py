@@ -1,7 +1,5 @@
 """`mq9 restore --merge` with real processes: a cluster with every kind of data becomes a server, workers and another cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex

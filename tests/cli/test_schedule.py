@@ -1,7 +1,5 @@
 """mq9 schedule"""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """`mq9 key`, and sealed messages, context and the content policy in the commands."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """mq9 server and mq9 verify: settings, secrets, and corrupt directories."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

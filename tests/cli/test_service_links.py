@@ -1,7 +1,5 @@
 """The variables that Kubernetes sets for Services named mq9 and mq9-... stop no command."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

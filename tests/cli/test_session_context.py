@@ -1,7 +1,5 @@
 """A context with real servers: through `mq9 dlq redrive`, and with several workers."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A command for one slot succeeds although a replica changes that slot at the same time."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

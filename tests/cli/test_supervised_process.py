@@ -1,7 +1,5 @@
 """The supervisor of `--workers` and `mq9 cluster up`: when it gives up, and when it must not."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select

@@ -1,7 +1,5 @@
 """The command line shows who may answer and who has, and why an answer was refused."""
 
-from __future__ import annotations
-
 import asyncio
 from decimal import Decimal
 

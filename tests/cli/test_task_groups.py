@@ -1,7 +1,5 @@
 """mq9 task submit-many, mq9 task group, mq9 task move, mq9 delayed"""
 
-from __future__ import annotations
-
 import json
 import threading
 from itertools import islice

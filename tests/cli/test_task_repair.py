@@ -1,7 +1,5 @@
 """mq9 task: searches, and changes by msg_id and by filters."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cli.conftest import Cli

@@ -1,7 +1,5 @@
 """`mq9 task show` says why a task has gone to its agent."""
 
-from __future__ import annotations
-
 import pytest
 
 import mq9

@@ -1,7 +1,5 @@
 """Steps, waits and signals in `mq9 task`."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from pathlib import Path

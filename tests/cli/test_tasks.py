@@ -1,7 +1,5 @@
 """mq9 task, mq9 dlq"""
 
-from __future__ import annotations
-
 import json
 import threading
 

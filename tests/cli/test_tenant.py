@@ -1,7 +1,5 @@
 """mq9 tenant, and one program for two tenants."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """mq9 check, bench, errors, version and --help, the arguments, and the modules that commands load."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """mq9 top, against the monitoring pages of real brokers."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cli.conftest import Cli

@@ -1,7 +1,5 @@
 """`mq9 work`, and the commands around its agents."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

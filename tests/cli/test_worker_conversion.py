@@ -1,7 +1,5 @@
 """The data of a single server after `mq9 server --workers N`: clients find everything unchanged, also after a crash."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A worker that `mq9 server --workers` no longer needs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`mq9 server --workers N`: clients see one server, and a dead worker is started again."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

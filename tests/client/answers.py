@@ -1,7 +1,5 @@
 """Answers of people to a question: those that approve, decline, or do neither."""
 
-from __future__ import annotations
-
 YES = [True, "yes", " Yes\r\n", "TRUE", "y", "approve", {"approved": True}, '{"approved": "yes"}']
 NO = [
     False,

@@ -1,7 +1,5 @@
 """Fixtures: a server whose clock the test moves, and a client of it with two mailboxes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 
 import pytest

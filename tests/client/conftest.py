@@ -1,7 +1,5 @@
 """A client of the shared server, and a new mailbox for each test."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Uses the client after monkey patching: `python green_program.py gevent|eventlet early|late URL CA`. It ends with SIGTERM."""
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from typing import Any

@@ -1,7 +1,5 @@
 """A TCP proxy in front of a server. It can close connections, stop to transfer data, or drop requests or replies."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from types import TracebackType

@@ -1,7 +1,5 @@
 """A NATS server that a test controls. It answers each request with an empty success."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import closing, suppress

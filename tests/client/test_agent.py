@@ -1,7 +1,5 @@
 """`client.agent`: an agent that can be found can be contacted, as long as its program runs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """The agent key: one for all programs of a user, which nobody else can read."""
 
-from __future__ import annotations
-
 import stat
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

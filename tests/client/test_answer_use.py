@@ -1,7 +1,5 @@
 """A question without a type: "no" never approves, and a function that wants the text still gets it."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import logging

@@ -1,7 +1,5 @@
 """A function in a consumer group of its own sees an agent's tasks, and never takes one."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

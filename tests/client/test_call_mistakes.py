@@ -1,7 +1,5 @@
 """A durable call without `await`, or with a wrong option."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import secrets

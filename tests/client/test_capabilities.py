@@ -1,7 +1,5 @@
 """Each call with an address accepts a Capability, or says that it does not. sdk/conformance/test_routing.py has the former."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 import math

@@ -1,7 +1,5 @@
 """The client reads the cluster in an address, to decide whether a file needs a copy."""
 
-from __future__ import annotations
-
 import pytest
 
 from mq9.client.data.files import cluster_of

@@ -1,7 +1,5 @@
 """Every command of the client against a real server."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The interface of the published SDK."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

@@ -1,7 +1,5 @@
 """When the deadlines of requests move, and what waits for a full link."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """What a server can do to the connection of a client."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

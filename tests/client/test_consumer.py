@@ -1,7 +1,5 @@
 """Consumers: each message is handled once, and no message stays leased. tests/client/test_leases.py adds faults."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

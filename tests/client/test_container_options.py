@@ -1,7 +1,5 @@
 """A declared deque keeps its limit, and a defaultdict its factory, or the task gets a warning."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from dataclasses import dataclass
 from typing import Any

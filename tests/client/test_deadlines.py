@@ -1,7 +1,5 @@
 """The requests of a connection share one timer, and each of them keeps its own deadline."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """How a client closes: it waits 30 s for running functions, and all callers of `drain` and `close` share this."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

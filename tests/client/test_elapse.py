@@ -1,7 +1,5 @@
 """`MemoryServer.elapse` lets time pass for a task, however late the task begins to wait."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 

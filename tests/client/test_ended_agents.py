@@ -1,7 +1,5 @@
 """A program that runs for months keeps nothing of the agents and readers that have ended."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import uuid

@@ -1,7 +1,5 @@
 """Which server gets the credentials in the environment."""
 
-from __future__ import annotations
-
 import pytest
 
 from mq9.client.transport.connection import ConnectOptions

@@ -1,7 +1,5 @@
 """A replayed exception has the `__context__` that it had in the first run."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

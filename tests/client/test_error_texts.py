@@ -1,7 +1,5 @@
 """Which reasons of a Python function have the text of an exception."""
 
-from __future__ import annotations
-
 import pytest
 
 import mq9

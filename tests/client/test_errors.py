@@ -1,7 +1,5 @@
 """The exceptions that the client raises."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

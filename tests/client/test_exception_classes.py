@@ -1,7 +1,5 @@
 """A replayed exception selects the handler of the first run, or else the task pauses."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

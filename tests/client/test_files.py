@@ -1,7 +1,5 @@
 """What only the Python client does with files. sdk/conformance/test_objects.py has the rest."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A load balancer can close a new connection while it gives up a broker."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The explicit forms in `async` functions, and the reports about native timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

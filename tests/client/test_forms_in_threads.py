@@ -1,7 +1,5 @@
 """The explicit forms in functions without `async`, whose items run in threads."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Whatever a function does ends one attempt, and not the worker. What it has finished is not thrown away."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

@@ -1,7 +1,5 @@
 """The client in programs that gevent or eventlet has patched."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

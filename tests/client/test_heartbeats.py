@@ -1,7 +1,5 @@
 """All agents of a client share one KEEPALIVE, and report singly only if the broker does not count them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import uuid

@@ -1,7 +1,5 @@
 """The health of a client that has no pending call."""
 
-from __future__ import annotations
-
 import pytest
 
 import mq9

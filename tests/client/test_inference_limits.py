@@ -1,7 +1,5 @@
 """Programs that inference must leave alone, and pairs of programs that it cannot tell apart."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import itertools

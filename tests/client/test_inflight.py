@@ -1,7 +1,5 @@
 """The rules of InflightMessages: as examples, and all together with random sequences of events."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """The client's option `inherit_priority` reaches the subtasks."""
 
-from __future__ import annotations
-
 import pytest
 
 import mq9

@@ -1,7 +1,5 @@
 """Internal names keep working, but completion, `help` and the site do not offer them."""
 
-from __future__ import annotations
-
 import mq9
 from mq9.client.runtime.internal_names import NOTE
 from scripts.docs_site import api_entry

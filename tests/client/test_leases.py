@@ -1,7 +1,5 @@
 """Slow work runs once: workers keep their messages across restarts. sdk/conformance tests renewals and lost connections."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

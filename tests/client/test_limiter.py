@@ -1,7 +1,5 @@
 """Requests that become due together share permits, also with those of the other clients of their event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tasks that outlive a release or a worker, and those with long journals."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import nullcontext

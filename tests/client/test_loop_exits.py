@@ -1,7 +1,5 @@
 """After SIGTERM, each kind of loop, with each way out of it, runs `finally` and exit handlers."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

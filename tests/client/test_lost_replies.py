@@ -1,7 +1,5 @@
 """The connection breaks while the reply to a FETCH is on its way."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

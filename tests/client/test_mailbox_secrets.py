@@ -1,7 +1,5 @@
 """The steps of docs/reference/security.md replace the secrets of a mailbox, and no task fails."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 

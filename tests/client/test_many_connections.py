@@ -1,7 +1,5 @@
 """A program that starts many agents together answers each server in time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from typing import Any

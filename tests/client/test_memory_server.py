@@ -1,7 +1,5 @@
 """`MemoryServer` has two clocks: the test moves that of the broker, but not that of the connections."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """After `on_abort`, a key that is missing inside a step fails neither the step nor its task."""
 
-from __future__ import annotations
-
 import pytest
 
 import mq9

@@ -1,7 +1,5 @@
 """The keys of nested steps where Python differs from the other clients: arguments, branches and threads."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 

@@ -1,7 +1,5 @@
 """A program that was written for the first release: it works, and each warning names the new form."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import warnings

@@ -1,7 +1,5 @@
 """Brokers that support only the published protocol: no streams, no `hold`, no error codes, no id lists."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """The names of the package `mq9`, and the modules that `import mq9` loads."""
 
-from __future__ import annotations
-
 import importlib
 import subprocess
 import sys

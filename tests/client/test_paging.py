@@ -1,7 +1,5 @@
 """Readers of a backlog that needs several replies. `make cluster` runs this on a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

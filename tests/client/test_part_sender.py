@@ -1,7 +1,5 @@
 """The batches of live output, when a thread emits a part at the worst moment."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The paths of those connections that only the Python package opens. sdk/conformance has the rules for all clients."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

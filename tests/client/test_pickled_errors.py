@@ -1,7 +1,5 @@
 """Each public exception survives `pickle`, with which a process pool returns it."""
 
-from __future__ import annotations
-
 import pickle
 import pkgutil
 import re

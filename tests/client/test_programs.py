@@ -1,7 +1,5 @@
 """Ordinary programs: they fork, use several event loops, block them, and end with SIGTERM."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import gc

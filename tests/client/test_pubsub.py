@@ -1,7 +1,5 @@
 """However a subscription ends, its messages stop counting, so that a paused link reads again."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """The JSON Schema of a question: where it comes from, and who gets it."""
 
-from __future__ import annotations
-
 import json
 from contextlib import aclosing
 from dataclasses import dataclass, make_dataclass

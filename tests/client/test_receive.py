@@ -1,7 +1,5 @@
 """`client.receive`: one message after the other, and each of them once."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

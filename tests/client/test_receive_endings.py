@@ -1,7 +1,5 @@
 """`receive` acknowledges a message only if its own task or thread has finished it."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

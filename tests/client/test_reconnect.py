@@ -1,7 +1,5 @@
 """Servers that stop, crash, hang or lose a response: every call succeeds or fails within its deadline."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

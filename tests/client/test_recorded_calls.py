@@ -3,8 +3,6 @@
 tests/integrations/recorded has the other tests, and runs the real SDKs.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 

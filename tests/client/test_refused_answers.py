@@ -1,7 +1,5 @@
 """Which answers a worker refuses, and that a stored verdict stays."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import Any, TypedDict

@@ -1,7 +1,5 @@
 """Token functions and listeners as only Python has them. sdk/conformance has the shared rules."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

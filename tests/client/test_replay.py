@@ -1,7 +1,5 @@
 """A replay observes what the first run has observed: with concurrency, with errors, and in threads."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

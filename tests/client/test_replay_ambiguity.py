@@ -4,8 +4,6 @@ Each reports "a" in its first run, and "b" after a retry. If the value is a toke
 not run again. If it is a status, the second report must not get the outcome of the first.
 """
 
-from __future__ import annotations
-
 import pytest
 
 import mq9

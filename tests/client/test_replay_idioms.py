@@ -1,7 +1,5 @@
 """Idioms whose path does not follow from the outcomes alone: sets, timeouts that cancel nothing, and pools."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The four rules with real programs: arguments that vary, releases, pauses and their decisions."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import secrets

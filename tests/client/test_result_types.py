@@ -1,7 +1,5 @@
 """A function gets what its step has returned, in each run. No type fails a task after its step."""
 
-from __future__ import annotations
-
 import enum
 import math
 import threading
@@ -10,7 +8,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from decimal import Decimal
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypedDict, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, NewType, TypedDict
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -31,7 +29,6 @@ from mq9.client.durable.step_types import result_converter
 from mq9.testing import ScriptError, simulate
 
 pytestmark = pytest.mark.anyio
-Item = TypeVar("Item")
 OrderId = NewType("OrderId", str)
 NEW_YEAR = datetime(2030, 1, 1, tzinfo=UTC)
 
@@ -80,7 +77,7 @@ class Escalate(Reject):
 
 
 @dataclass
-class Box(Generic[Item]):
+class Box[Item]:
     item: Item
 
 

@@ -1,7 +1,5 @@
 """After a reconnect, idle consumers open their windows again without a FETCH, if that is safe."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

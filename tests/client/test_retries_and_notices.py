@@ -1,7 +1,5 @@
 """Which errors a retry takes back, and the notices for functions outside the contract of replay."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

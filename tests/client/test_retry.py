@@ -1,7 +1,5 @@
 """Deadlines and retries, without a server."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import islice
 

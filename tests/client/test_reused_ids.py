@@ -1,7 +1,5 @@
 """The digest of an input, and a reused msg_id with files in the Python client."""
 
-from __future__ import annotations
-
 import io
 import json
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """The calls between a sealed task and a plain one need a choice, and are never silent."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

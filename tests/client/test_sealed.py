@@ -1,7 +1,5 @@
 """What only the Python client does with sealed messages, and with a real content policy. sdk/conformance tests the rest."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

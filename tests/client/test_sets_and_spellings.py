@@ -1,7 +1,5 @@
 """A set has a fixed order in JSON, and a key in another spelling does not pass in silence."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import nullcontext
 from dataclasses import dataclass, field, make_dataclass

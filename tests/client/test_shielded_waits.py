@@ -1,7 +1,5 @@
 """What a task waits for behind `asyncio.shield`."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Each call with a `timeout_s` ends while the broker is silent, although its client would wait."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from typing import Any

@@ -1,7 +1,5 @@
 """`simulate_crashes` finds what a function repeats after a crash, and blames no correct function."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import secrets

@@ -1,7 +1,5 @@
 """`simulate` runs a function without a broker. tests/mixed/test_simulated_programs.py compares it with a real one."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import subprocess

@@ -1,7 +1,5 @@
 """What only the Python client has for steps and waits: types, arguments, asyncio and threads."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sqlite3

@@ -1,7 +1,5 @@
 """What only the Python client has for subtasks, files, questions and names. The conformance suite tests the rest."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import secrets

@@ -1,7 +1,5 @@
 """The client for programs without an event loop."""
 
-from __future__ import annotations
-
 import inspect
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The `tags` and `fixed_tags` of the Python client's readers."""
 
-from __future__ import annotations
-
 import pytest
 
 import mq9

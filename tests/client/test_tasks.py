@@ -1,7 +1,5 @@
 """Tasks: a caller submits work, and a plain function does it, also after crashes."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """A task that a worker of release 0.10 has begun keeps its answers and its subtasks."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator

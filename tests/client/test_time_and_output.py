@@ -1,7 +1,5 @@
 """What only Python programs do with time limits, live output and groups: threads, blocked event loops, the synchronous client."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """TLS connections of the client and of the command line."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable

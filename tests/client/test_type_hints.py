@@ -3,8 +3,6 @@
 tests/docs/test_newest_python.py also runs this file, without conftest.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Iterator

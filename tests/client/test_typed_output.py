@@ -1,7 +1,5 @@
 """Live output with types and sources, from the function of a worker to its readers."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A replay gets the same member of a union, whichever types its worker has used earlier."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

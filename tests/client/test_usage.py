@@ -1,7 +1,5 @@
 """Steps count their calls of models, and the broker adds them up for a tree of tasks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Times, durations and lists as programs write them: the expected request, or an error that says what to write."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import AsyncIterator, Callable
 from datetime import UTC, date, datetime, timedelta

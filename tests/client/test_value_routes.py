@@ -1,7 +1,5 @@
 """A value keeps its type on every way through the broker."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

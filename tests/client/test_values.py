@@ -1,7 +1,5 @@
 """Values and their bytes: what a program sends arrives unchanged, or is an error."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime as dt
 import enum

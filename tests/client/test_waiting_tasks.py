@@ -1,7 +1,5 @@
 """No task stays half done: not for a question, an upgrade, or a worker that drains."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator

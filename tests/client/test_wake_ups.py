@@ -1,23 +1,19 @@
 """The threads of a client wake the event loops of each other: many consumers share one system call, and no call is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVarTuple
+from typing import Any
 
 from mq9.client.runtime.background import BackgroundThread, wake_on
-
-Ts = TypeVarTuple("Ts")
 
 
 class CountingLoop(asyncio.SelectorEventLoop):
     wake_ups = 0
 
-    def call_soon_threadsafe(
+    def call_soon_threadsafe[*Ts](
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Any = None
     ) -> asyncio.Handle:
         self.wake_ups += 1

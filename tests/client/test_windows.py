@@ -1,7 +1,5 @@
 """Windows of consumers: messages arrive without requests, and none is lost or repeated if the broker or the connection fails."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

@@ -1,7 +1,5 @@
 """Encoding of requests and decoding of replies."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Code without `async` never gets a coroutine, which would do nothing. Programs that await the results still work."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

@@ -1,7 +1,5 @@
 """Applications that keep a cluster busy through stock nats-py, and record what goes wrong."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

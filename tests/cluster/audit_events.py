@@ -1,7 +1,5 @@
 """Reads the audit log of one slot, from a broker in this process or through a client."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

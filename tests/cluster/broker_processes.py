@@ -1,7 +1,5 @@
 """Broker processes that a test starts one by one, around a meta service of one process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path

@@ -5,8 +5,6 @@ tests for one broker prove the same for a cluster. `SINGLE_ONLY` lists the tests
 cluster, each with the reason.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """Agents with work for each page of the console: a form, a fan-out, subtasks and a conversation."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

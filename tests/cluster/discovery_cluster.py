@@ -4,8 +4,6 @@ When a slot moves, the next leader gets its rows, as with replication. The forme
 first. The test runs the loop by hand.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Callable, Iterable, Mapping

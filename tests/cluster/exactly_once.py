@@ -6,8 +6,6 @@ A worker acknowledges its inputs and sends its outputs with one ACK. So each num
 Workers fail too: they lose their connection with messages in hand, or stop for longer than their lease and then continue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

@@ -1,7 +1,5 @@
 """Mailboxes in different slots that store messages for each other."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from broker_node.mailbox.model import Mailbox, Transfer

@@ -11,8 +11,6 @@ prints each kill, the median and the longest time. It runs 3 brokers and 3 meta 
 the default settings except for those in the command.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -5,8 +5,6 @@ The real `Sessions` demote brokers. Every closed link is reported, also if its b
     python -m tests.cluster.failovers --runs 1000
 """
 
-from __future__ import annotations
-
 import sys
 
 from meta_service import rules

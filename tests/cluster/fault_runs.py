@@ -1,7 +1,5 @@
 """Runs a real cluster under load through a list of faults, and checks the result."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -3,8 +3,6 @@
 At the end all processes run and all slots are in sync.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Awaitable, Callable, Sequence

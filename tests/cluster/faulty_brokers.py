@@ -14,8 +14,6 @@ All these brokers have a fault point: if the directory of the cluster has the fi
 stored messages of another slot deletes the file, and is killed before it confirms them.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

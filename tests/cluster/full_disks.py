@@ -10,8 +10,6 @@ within SERVE_S if a majority of its replicas and of the meta nodes have a health
     python -m tests.cluster.full_disks --runs 10000 [--seed 1] [--steps 200]
 """
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from typing import cast

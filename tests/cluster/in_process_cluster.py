@@ -4,8 +4,6 @@ All brokers share one store, as if each were a replica with all data. The test d
 slot, and drives the loop and the clock by hand.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Steps for tests on an `InProcessCluster`: log in, open mailboxes, fetch, hand a slot over."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

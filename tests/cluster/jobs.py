@@ -7,8 +7,6 @@ time, and until then the list of jobs must not be empty.
     python -m tests.cluster.jobs --runs 10000 [--seed 1] [--steps 2]
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable

@@ -13,8 +13,6 @@ broker, like a client with a list of addresses. There it repeats the requests wi
 its mq9-msg-id.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

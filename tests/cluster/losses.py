@@ -1,7 +1,5 @@
 """Machines of a `ProductionDeployment` that never return, and what the manual says to do then."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

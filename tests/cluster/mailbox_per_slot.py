@@ -1,7 +1,5 @@
 """One mailbox in each slot of a real cluster: sends texts to all, and checks them."""
 
-from __future__ import annotations
-
 import mq9
 from broker_node.storage.layout import slot_of
 from tests.cluster.processes import Cluster

@@ -14,8 +14,6 @@ The test moves the messages by hand, or, with `call_soon`, a loop does. Nothing 
 certain order holds links back.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """Orders whose workers and callers are of two releases: each runs shop_program.py."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

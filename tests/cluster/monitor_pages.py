@@ -1,7 +1,5 @@
 """Reads the monitoring pages and the metrics of real brokers and meta nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import urllib.error

@@ -11,8 +11,6 @@ not know of it, and so would not be connected.
     python -m tests.cluster.name_outages --runs 200
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 import tempfile

@@ -7,8 +7,6 @@
 Each process has a network namespace (namespaces.py). Its name server is a thread of the test.
 """
 
-from __future__ import annotations
-
 import socket
 import socketserver
 import struct

@@ -10,8 +10,6 @@ The test itself is on the bridge too, and reaches all hosts. For that it has rou
 Chromium cancels its requests when the addresses of the machine change, and other tests use it at the same time.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -13,8 +13,6 @@ In the end the operator repairs the network. Then each newcomer with storage mus
     python -m tests.cluster.newcomers --runs 1000 [--seed 1] [--steps 3]
 """
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A model of brokers that restart, with the real rules and controller of the meta service."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any

@@ -10,8 +10,6 @@ The methods accept names of both kinds: `kill("n0")` kills a meta node. Each pro
 directory. The secrets are random. With MQ9_TEST_CERTIFICATES=1 in the environment, all clusters also use certificates.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

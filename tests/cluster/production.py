@@ -9,8 +9,6 @@ replicated. An operation is a function of the `ProductionDeployment`, as in loss
 rotations.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

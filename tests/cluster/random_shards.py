@@ -1,7 +1,5 @@
 """An event for the models that run on an `InProcessCluster`."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from random import Random
 

@@ -8,8 +8,6 @@ must get its share back.
     python -m tests.cluster.rebuilds --runs 10000 [--seed 1]
 """
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 

@@ -1,7 +1,5 @@
 """What can stand between the processes of a cluster: a long link, and the proxy of a company."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import suppress

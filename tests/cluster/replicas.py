@@ -1,7 +1,5 @@
 """Compares the disks of a cluster: all in-sync replicas of a slot must have the same rows."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from pathlib import Path
 from zlib import crc32

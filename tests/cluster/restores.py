@@ -6,8 +6,6 @@ from before any move, split or merge.
     python -m tests.cluster.restores --runs 10000 [--seed 1] [--steps 200]
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The rotations of docs/run/secrets.md, as operations on a `ProductionDeployment`."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hmac

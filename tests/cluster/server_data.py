@@ -1,7 +1,5 @@
 """Creates the data of a single server, directly or from a cluster, and reads its rows."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Lets a model test that was written for one broker run on a cluster."""
 
-from __future__ import annotations
-
 import itertools
 
 from mq9.testing.broker import InProcessClient

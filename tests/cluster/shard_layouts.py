@@ -1,7 +1,5 @@
 """Ways to divide the slots of an `InProcessCluster` into shards, with the leader of each."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.cluster.in_process_cluster import SLOTS

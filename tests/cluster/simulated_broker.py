@@ -1,7 +1,5 @@
 """One broker of simulation.py: its clock, links, session, partitions and event loop around the real replicator."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """An event loop for asyncio code on a broker of simulation.py. Its callbacks are events of the simulation."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextvars import Context

@@ -6,8 +6,6 @@ over. Each message must arrive once and in order, and each request must get one 
     python -m tests.cluster.simulated_moves --runs 200 [--seed 1]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

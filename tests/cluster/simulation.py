@@ -12,8 +12,6 @@ storage_faults.py adds disks that lose and change data, full_disks.py disks that
 again and again, restores.py a meta service that returns to an older state, and jobs.py the planner with all its jobs.
 """
 
-from __future__ import annotations
-
 import argparse
 import heapq
 import logging

@@ -1,7 +1,5 @@
 """Steps for tests on a `Simulation`: begin and finish the move of a replica."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

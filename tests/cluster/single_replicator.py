@@ -1,7 +1,5 @@
 """The replicator of one broker, `a`, which is the primary of slot 1. The other brokers send nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -6,8 +6,6 @@ send much more than the shard contains.
     python -m tests.cluster.slow_links --runs 10000 [--seed 1] [--steps 60]
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 python -m tests.cluster.small_limits PLACES     # with MQ9_ settings
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from importlib import import_module

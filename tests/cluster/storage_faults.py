@@ -11,8 +11,6 @@ One disk is corrupt at a time, and only while another broker has all data. A bro
     python -m tests.cluster.storage_faults --runs 10000 [--seed 1] [--steps 60]
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from functools import partial

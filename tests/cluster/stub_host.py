@@ -1,7 +1,5 @@
 """Stand-ins for the broker and the links around the leader or the follower of one slot."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Access control in a cluster: the meta service stores the access document, and all brokers use it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

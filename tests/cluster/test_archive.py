@@ -1,7 +1,5 @@
 """An archive in a cluster: the leader of its slot is killed while it archives messages and uploads them."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from pathlib import Path

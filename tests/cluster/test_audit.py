@@ -1,7 +1,5 @@
 """The audit log in a cluster: each slot has its part, which moves with the slot."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_node.storage.interface import Table

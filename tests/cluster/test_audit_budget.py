@@ -1,7 +1,5 @@
 """The audit logs of all slots share one size limit."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Brokers of a cluster are killed under load: each slot has the events of its messages, with offsets without gaps."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The session of a broker with a real meta service: registration, the lease, and the state of the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

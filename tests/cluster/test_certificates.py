@@ -1,7 +1,5 @@
 """Certificates between all processes of a cluster, and their renewal while it runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

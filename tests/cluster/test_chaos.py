@@ -4,8 +4,6 @@ No acknowledged message may be lost, none may be stored twice, and none may be d
 has a reply.
 """
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The same steps run against faulty brokers, which must fail. This proves that the tests detect a violation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

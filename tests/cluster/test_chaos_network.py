@@ -1,7 +1,5 @@
 """Brokers and meta nodes on separate hosts, with broken links. Their clients can reach all brokers."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Final

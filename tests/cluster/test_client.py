@@ -1,7 +1,5 @@
 """The Python client works with a mailbox that moves from broker to broker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Real clusters in which one machine, or all of them, have a wrong clock."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

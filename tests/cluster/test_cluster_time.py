@@ -1,7 +1,5 @@
 """How a broker follows the time in the replies to its heartbeats."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_node.cluster.membership.cluster_time import STEP_MS_MAX, ClusterTime

@@ -1,7 +1,5 @@
 """The stores of several brokers become one store with the newest copy of each slot."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """When a broker confirms a change of the configuration, such as that of ACCESS.SET."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

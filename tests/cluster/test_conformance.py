@@ -3,8 +3,6 @@
 A CI run has time for these tests only. `make cluster` runs every test that uses a server.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

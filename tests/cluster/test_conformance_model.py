@@ -4,8 +4,6 @@ Each command comes from a client of a random broker. The state machine is that o
 without its clock: time passes by itself here, so nothing expires during a test.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """A connection moves to the broker that has its mailboxes: by a suggestion, or between workers with its socket."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """An approval from its announcement to the audit: with a browser, a real provider, a failover and a restore."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

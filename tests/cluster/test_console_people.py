@@ -1,7 +1,5 @@
 """The console on a cluster and in a tenant: by keyboard, on a phone, with markup in the texts, and with axe-core."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

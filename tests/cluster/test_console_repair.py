@@ -3,8 +3,6 @@
 The screenshots are in the temporary directory of the test, which `-o tmp_path_retention_policy=all` keeps.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from pathlib import Path

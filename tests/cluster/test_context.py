@@ -1,7 +1,5 @@
 """Contexts compared with a simple model, on one broker and in a cluster; and contexts while leaders change."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Corruption on the disk of one broker: another broker with an intact copy serves the slot, and repairs it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

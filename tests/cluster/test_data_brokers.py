@@ -1,7 +1,5 @@
 """Which brokers isolate themselves, and what they report, when some hold no data."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import pytest

@@ -1,7 +1,5 @@
 """A pause survives the loss of its leader, and holds back the consumers of all protocols."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path

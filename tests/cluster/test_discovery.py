@@ -1,7 +1,5 @@
 """DISCOVER on any broker of a cluster finds all agents, in the order of a single broker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path

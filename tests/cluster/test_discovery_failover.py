@@ -1,7 +1,5 @@
 """Agents when the leader of their slot changes: none is lost, and none expires for lack of a leader."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial

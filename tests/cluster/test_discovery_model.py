@@ -1,7 +1,5 @@
 """Three registries reply like one with all agents: filters, pages, totals and order."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any

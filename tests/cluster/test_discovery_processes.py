@@ -1,7 +1,5 @@
 """Agents in a cluster of real brokers are found everywhere, also after their broker has died."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A client that sees a part of the agents gets the replies of a registry that has no others."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A cluster whose processes are far from each other, in a company that has an HTTP proxy."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

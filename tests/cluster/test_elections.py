@@ -1,7 +1,5 @@
 """Real brokers that all crash: the replicas compare their logs, and an operator decides only if the newest data is gone."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

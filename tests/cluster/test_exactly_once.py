@@ -1,7 +1,5 @@
 """Exactly-once processing: each input causes one output, while processes are killed, paused and wiped."""
 
-from __future__ import annotations
-
 import random
 import sys
 from pathlib import Path

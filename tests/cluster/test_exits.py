@@ -1,7 +1,5 @@
 """A member of a cluster that cannot recover in its process exits, and its next start joins again."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import shutil

@@ -3,8 +3,6 @@
 With `-s`, the tests print how long that took.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Short leases and promises in the simulated cluster, whose clock makes times exact."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The data of a server in the directory of a broker: what a real meta service and the disk have after each kind of start."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Meta nodes that have only certificates get their first secret while the brokers serve."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

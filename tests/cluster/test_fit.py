@@ -1,7 +1,5 @@
 """Which agents of a cluster fit a description."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Commands for mailboxes on another broker work as on a single broker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

@@ -3,8 +3,6 @@
 python -m tests.cluster.full_disks --runs 10000    # takes longer
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 

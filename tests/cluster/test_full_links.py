@@ -1,7 +1,5 @@
 """A long queue on a link is no failure of the broker at its other end."""
 
-from __future__ import annotations
-
 from broker_node.base.callbacks import ignore_result
 from broker_node.storage.interface import Table
 from broker_node.storage.records import with_checksum

@@ -1,7 +1,5 @@
 """For clients, a shard whose replicas have no free space is like a server with a full disk."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The gRPC streams of the event loop: other implementations, flow control, silent and hostile connections."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import struct

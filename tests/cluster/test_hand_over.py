@@ -1,7 +1,5 @@
 """A leader hands a slot over: clients notice nothing but a short wait."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Leaders are distributed while clients work: no request fails, and no message is repeated or lost."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An idle broker wakes rarely and does little, but notices each change in its next tick."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Core NATS on three brokers delivers the same messages to the same subscribers as on one broker."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

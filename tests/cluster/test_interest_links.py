@@ -1,7 +1,5 @@
 """Core NATS between two brokers over real links, which must behave like the links in memory."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

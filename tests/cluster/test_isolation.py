@@ -1,7 +1,5 @@
 """An isolated broker redirects its clients to the others, but not while the whole meta service is down."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

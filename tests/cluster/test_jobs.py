@@ -3,8 +3,6 @@
 python -m tests.cluster.jobs --runs 10000    # takes longer
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

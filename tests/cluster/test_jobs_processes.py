@@ -1,7 +1,5 @@
 """Real brokers: a group with very many leases delays a split, the status says so, and then the split happens."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

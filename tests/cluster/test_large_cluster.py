@@ -3,8 +3,6 @@
 MQ9_LARGE_MESSAGES=20000 pytest -s -m long tests/cluster/test_large_cluster.py    # smaller than the default of 2 GB
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

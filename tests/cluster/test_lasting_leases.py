@@ -1,7 +1,5 @@
 """With `config.lasting`, only time ends a lease."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The rules of the leader and the follower of a slot, one by one. simulation.py tests them together."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

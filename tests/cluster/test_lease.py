@@ -1,7 +1,5 @@
 """The rules of the lease, with a clock that stands still."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """A lease keeps its end while its connection lives, whatever happens to the leader."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any

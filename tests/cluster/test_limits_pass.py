@@ -3,8 +3,6 @@
 A place that is not returned ends the test with LIMIT_EXCEEDED, or with a timeout. small_limits.py lists the limits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

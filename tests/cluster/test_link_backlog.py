@@ -1,7 +1,5 @@
 """A flood of forwarded requests must leave the event loop time for pings and leases."""
 
-from __future__ import annotations
-
 from broker_node.cluster.routing.link_backlog import ROWS_AT_ONCE, SLICE_S, LinkBacklog
 from mq9.testing.clock import ManualClock
 

@@ -1,7 +1,5 @@
 """The leases of agents survive the loss of a real broker."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

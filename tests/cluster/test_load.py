@@ -1,7 +1,5 @@
 """The load of the chaos tests itself."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A new leader does not confirm an outcome that has no effect, because only the former leader knew the delivery."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

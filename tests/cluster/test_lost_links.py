@@ -1,7 +1,5 @@
 """Which brokers `a` names in its heartbeats, and what happens to the tasks of their workers."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """A leader stores the leases of prefetching workers without stalling its other clients."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

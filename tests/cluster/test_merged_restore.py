@@ -1,7 +1,5 @@
 """The rows of a cluster as those of a single server: which copy of a slot is taken, and what was between slots."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A broker's session finds real meta nodes that its `--meta` does not name, and no foreign ones."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import asynccontextmanager
 

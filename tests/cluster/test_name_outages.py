@@ -1,7 +1,5 @@
 """The simulated cluster serves without its name server, and follows hosts that move."""
 
-from __future__ import annotations
-
 import pytest
 
 from mq9.common.net.address_book import AddressBook

@@ -1,7 +1,5 @@
 """Real processes that know each other by host names, while their name server fails."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

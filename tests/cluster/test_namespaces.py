@@ -1,7 +1,5 @@
 """The networks of the partition tests, which exist beside other tests."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

@@ -3,8 +3,6 @@
 python -m tests.cluster.newcomers --runs 1000    # takes longer
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """Real brokers that are new, stateless or wrongly configured harm only themselves, and say so."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Brokers of a cluster as processes: how they join and leave, and what their monitoring shows."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

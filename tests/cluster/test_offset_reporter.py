@@ -1,7 +1,5 @@
 """The acknowledged offsets of consumer groups reach the meta service, after an interruption too."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import anyio

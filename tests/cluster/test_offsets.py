@@ -1,7 +1,5 @@
 """Operators and tenants read the offsets in the meta service, also while shards have no leader."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

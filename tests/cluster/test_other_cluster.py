@@ -1,7 +1,5 @@
 """A broker starts, and finds another cluster than the one in its data directory."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, join, read_id

@@ -1,7 +1,5 @@
 """Own dead letters stay with their mailbox in splits, merges and restores with other slots."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

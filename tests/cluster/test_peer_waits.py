@@ -1,7 +1,5 @@
 """How long a broker says that it waits for another one."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_node.cluster.membership.peer_waits import PING_S, PeerWaits

@@ -1,7 +1,5 @@
 """Links between brokers over real sockets: authentication, batches, and broken connections."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

@@ -1,7 +1,5 @@
 """A run of SENDs to many mailboxes in a cluster: each one is stored or forwarded without a request, with the same results."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

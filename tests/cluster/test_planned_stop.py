@@ -1,7 +1,5 @@
 """Real brokers stop while clients of nats-py, which repeats no request, use them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

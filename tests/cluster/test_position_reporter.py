@@ -1,7 +1,5 @@
 """A broker has one report for an election in flight, so that no retry overtakes a newer report."""
 
-from __future__ import annotations
-
 from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.features import FEATURE_LEVEL
 from tests.cluster.single_replicator import SLOT, SingleReplicator

@@ -1,7 +1,5 @@
 """A new leader opens the windows of idle mailboxes in rounds, and those with work at once."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """A cluster under load loses machines and rotates its secrets, and its clients only retry."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

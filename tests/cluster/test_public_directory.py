@@ -3,8 +3,6 @@
 This includes events that a broker sent while a link was closed, and events of a leader that has died.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

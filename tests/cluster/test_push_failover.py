@@ -7,8 +7,6 @@ The number of repeated messages after a kill is reported, but not limited: the n
 messages were claimed and acknowledged (docs/design/protocols.md#push).
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

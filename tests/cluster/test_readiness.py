@@ -1,7 +1,5 @@
 """When a broker counts as ready, with the real rules and the real controller of the meta service, and the test clock."""
 
-from __future__ import annotations
-
 from meta_service import rules
 from meta_service.api.v1 import meta_pb2 as meta
 from mq9.common.config.limits import OUT_OF_SYNC_READY_S

@@ -1,7 +1,5 @@
 """A replica rebuild survives a crash, or the return of its broker, at each of its steps."""
 
-from __future__ import annotations
-
 import pytest
 
 from meta_service import controller, rules

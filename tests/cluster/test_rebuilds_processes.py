@@ -1,7 +1,5 @@
 """Real processes: the setting of replica rebuilds, and a broker that never returns."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """The commits of a broker, which contain the entries of its leaders."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_node.base.callbacks import ignore_result

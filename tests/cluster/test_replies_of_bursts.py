@@ -3,8 +3,6 @@
 See docs/design/core.md#bursts.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

@@ -3,8 +3,6 @@
 At the start, the slots 0 to 2 are a shard with the replicas a, b and c, and a leads it.
 """
 
-from __future__ import annotations
-
 import heapq
 from itertools import count
 

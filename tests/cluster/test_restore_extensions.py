@@ -1,7 +1,5 @@
 """A restore needs no extension, unless the backup has rows that only this extension can place."""
 
-from __future__ import annotations
-
 import ast
 from contextlib import closing
 from pathlib import Path

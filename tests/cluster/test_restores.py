@@ -3,8 +3,6 @@
 python -m tests.cluster.restores --runs 10000    # takes longer
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Real brokers whose meta service loses its data: it is restored while they run, or rebuilt from their disks."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

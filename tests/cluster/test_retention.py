@@ -1,7 +1,5 @@
 """Full mailboxes in a cluster: each leader of a slot continues to make space, and dead letters reach other slots."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.in_process_cluster import InProcessCluster

@@ -1,7 +1,5 @@
 """A cluster of the previous release is upgraded, one process after the other, while clients use it."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

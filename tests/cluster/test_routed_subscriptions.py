@@ -1,7 +1,5 @@
 """Subscriptions to mailboxes of another broker (v1 dialect): flow control, and changes of the leader."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 

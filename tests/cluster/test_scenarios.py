@@ -15,8 +15,6 @@ service. `pytest --rewrite-transcripts` updates these lines; review the diff. At
 rows as the leader.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

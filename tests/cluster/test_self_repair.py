@@ -1,7 +1,5 @@
 """A broker with corrupt files repairs itself if other brokers have replicas of its slots, and otherwise does not start."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """No idempotency id is forgotten while it moves between the rows of a shard and those of its slots."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The log of a slot: its limits, and what it knows after a restart."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_node.cluster.replication.shard_log import ShardLog

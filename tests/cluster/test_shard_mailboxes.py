@@ -1,7 +1,5 @@
 """Mailboxes keep everything when their slots are merged, split and handed over, also in the middle of a commit."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A cluster with too few brokers says so, and a broker that stops waits for replicas that catch up."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

@@ -1,7 +1,5 @@
 """A real broker whose fsync becomes slow, and then hangs. tests/cluster/whole/test_health.py has the other faults."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

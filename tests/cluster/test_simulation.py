@@ -5,8 +5,6 @@ Other tests remove one rule of replication each, and check that the simulation n
     python -m tests.cluster.simulation --runs 10000    # takes longer
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Any

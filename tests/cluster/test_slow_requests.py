@@ -3,8 +3,6 @@
 test_leader_follower.py has the slow replica.
 """
 
-from __future__ import annotations
-
 import gc
 import re
 import signal

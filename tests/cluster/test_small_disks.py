@@ -1,7 +1,5 @@
 """Real processes on small file systems: history never fills them, and tasks stop at the floor."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A broker that waits for the meta service at its start, and the probes of real brokers and meta nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Clusters of real processes with too little processor time."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

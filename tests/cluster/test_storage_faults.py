@@ -3,8 +3,6 @@
 python -m tests.cluster.storage_faults --runs 10000    # takes longer
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from itertools import permutations

@@ -1,7 +1,5 @@
 """The task model on a cluster, whose slots change their leader: the replies must still be those of the oracle."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

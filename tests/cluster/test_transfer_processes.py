@@ -1,7 +1,5 @@
 """Dead letters cross slots while brokers are killed: every message arrives in the other mailbox, once."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """Messages that one slot stores for others: each of them arrives once, whatever happens on the way."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Iterator

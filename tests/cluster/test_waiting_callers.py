@@ -1,7 +1,5 @@
 """Callers of one mailbox wait at a real broker. With `-s`, the test prints the processor time and the memory that they need."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

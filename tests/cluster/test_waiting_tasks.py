@@ -1,7 +1,5 @@
 """Steps, waits and signals stay when their rows move: in splits and merges, and in a restore on a single server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

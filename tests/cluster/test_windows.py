@@ -1,7 +1,5 @@
 """Windows for mailboxes that another broker serves, and that move while the window is open."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Brokers with weight 0: settings, the start, audit events, isolation, and what other brokers keep of them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Brokers with weight 0 as processes: all protocols, certificates without an address, and what stays when they have gone."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """Task groups, fair keys, live output, delays and schedules together, while the leader of their mailbox is killed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from pathlib import Path

@@ -4,8 +4,6 @@ with Throttle({pid: 0.05}) as throttle:
     throttle.shares[pid] = 0.1
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

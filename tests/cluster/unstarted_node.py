@@ -1,7 +1,5 @@
 """The cluster parts of one broker on the test clock, without sockets or a meta service."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Adds brokers without storage (weight 0) to a cluster of real processes."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final
 

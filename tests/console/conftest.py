@@ -3,8 +3,6 @@
 Each module sets `pytestmark = [pytest.mark.slow, pytest.mark.server(monitor_port=0)]`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Fills in the console's forms with the keyboard, and asks the questions that have them."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What the tests of logins do with a tab: leave and come back, freeze, restore, and look inside."""
 
-from __future__ import annotations
-
 import json
 import select
 import socket

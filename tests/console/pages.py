@@ -1,7 +1,5 @@
 """A logged-in tab whose clock a test can advance, and things for its pages to show."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

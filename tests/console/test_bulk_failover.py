@@ -1,7 +1,5 @@
 """A bulk action of the console on a real cluster, whose leader is killed while the action runs."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

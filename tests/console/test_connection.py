@@ -1,7 +1,5 @@
 """After a lost connection, each request of the console succeeds or fails in bounded time."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

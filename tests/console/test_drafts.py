@@ -1,7 +1,5 @@
 """A form keeps what a person has typed, for her and for its target only."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.broker.console_tasks import BOX, DOCUMENT, boss, tab, take

@@ -1,7 +1,5 @@
 """Dead letters, quarantines and the removal of a mailbox: an action applies to what was shown."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Log out ends the login in all tabs of a browser, wherever they are, and nothing else does."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 

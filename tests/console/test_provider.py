@@ -1,7 +1,5 @@
 """Single sign-on at real providers, in a browser: login, renewal, expiry and logout in two tabs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A closed question keeps its place and says who has answered, and input reaches no other one."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

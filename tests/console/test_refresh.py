@@ -1,7 +1,5 @@
 """Each page stays current, keeps what the person has done, and spares the broker."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

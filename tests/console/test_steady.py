@@ -1,7 +1,5 @@
 """A click, a tap or a key acts only on what it was aimed at, although the page changes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.broker.console_tasks import BOX, DOCUMENT, boss, see, submit, take, update

@@ -1,7 +1,5 @@
 """The lists of tasks in the console: filters, searches, error groups and bulk actions."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The page of a task: its compensation, its times, late actions, and staying current."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

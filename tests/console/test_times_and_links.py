@@ -1,7 +1,5 @@
 """Times are in one zone, which they name. Runs of schedules and workers link to their tasks."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Runs the programs of the folder `programs` in a container, and writes what the load has seen into the table."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import subprocess

@@ -1,7 +1,5 @@
 """Fixtures for the scenarios on a real engine and a real Kubernetes. README.md describes how to run them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Where Docker and Kubernetes run: on this machine with kind, or in the test machine of the folder `machine`."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil
@@ -12,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from tests.support.real_time import block_for
 
@@ -23,10 +21,10 @@ COMMAND_S: Final = 300.0
 BUILD_S: Final = 2400.0
 POLL_S: Final = 1.0
 
-Found = TypeVar("Found")
 
-
-def until(what: str, find: Callable[[], Found | None], timeout_s: float = COMMAND_S) -> Found:
+def until[Found](
+    what: str, find: Callable[[], Found | None], timeout_s: float = COMMAND_S
+) -> Found:
     """Call `find` until its result is true, and return this result."""
     end_s = time.monotonic() + timeout_s
     while not (found := find()):

@@ -1,7 +1,5 @@
 """The images under test: that of the checkout, and that of the previous release."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import dataclass
 from pathlib import Path

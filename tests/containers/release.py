@@ -1,7 +1,5 @@
 """A release of the chart in a namespace of its own, with a pod for clients."""
 
-from __future__ import annotations
-
 import base64
 import io
 import json

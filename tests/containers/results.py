@@ -1,7 +1,5 @@
 """The table of a run. Each row is written to a file at once, so that a run that is interrupted keeps its rows."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

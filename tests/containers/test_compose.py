@@ -1,7 +1,5 @@
 """The compose file, as docs/run/deploy.md uses it."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """One server in a container, with the options that a user gives to `docker run`."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Iterator, Mapping

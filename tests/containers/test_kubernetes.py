@@ -1,7 +1,5 @@
 """What happens to a running release. The scenarios share it; after a failure, the next one gets a new release."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Scenarios that need a release of their own: other values at the installation, or another image."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

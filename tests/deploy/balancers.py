@@ -1,7 +1,5 @@
 """Runs real load balancers with the configurations in deploy/. scripts/system-packages installs HAProxy and nginx."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -6,8 +6,6 @@ Dockerfile), host names (replaced by addresses), and volumes (one directory for 
 is as in the file.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

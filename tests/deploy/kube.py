@@ -1,7 +1,5 @@
 """A fake Kubernetes API with the requests that Helm sends for `lookup`. It simulates a cluster with an installed release."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable, Iterator

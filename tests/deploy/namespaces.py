@@ -3,8 +3,6 @@
 The root directory contains the programs of this machine, and the directories that the Dockerfile creates. Needs root and Linux.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

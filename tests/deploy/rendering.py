@@ -4,15 +4,13 @@ If micromamba is installed, Helm 3 and Helm 4 come from conda-forge, and each te
 Go module, as the other tool is.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import yaml
@@ -72,10 +70,9 @@ CHECK = Program(
 )
 BUILDS_TOOLS = [pytest.mark.timeout(1200), pytest.mark.heavy]
 """Marks for the tests that use these tools."""
-Test = TypeVar("Test", bound=Callable[..., Any])
 
 
-def builds_tools(test: Test) -> Test:
+def builds_tools[Test: Callable[..., Any]](test: Test) -> Test:
     """Add the marks of BUILDS_TOOLS to one test."""
     for mark in BUILDS_TOOLS:
         test = mark(test)

@@ -3,8 +3,6 @@
 The server runs without machines, so it stores the pods and does not start them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

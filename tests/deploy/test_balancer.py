@@ -3,8 +3,6 @@
 The clients know only the address of the load balancer. scripts/system-packages installs HAProxy and nginx.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Iterator

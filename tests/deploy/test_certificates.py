@@ -1,7 +1,5 @@
 """Processes in hosts of their own, with the names and the certificate that the Helm chart gives to its pods."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

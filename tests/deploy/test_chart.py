@@ -1,7 +1,5 @@
 """The Helm chart, rendered by Helm: the manifests for different values, and the values that it rejects."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -3,8 +3,6 @@
 A fake of the Kubernetes API runs the commands as local processes, with the environment of the pod.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import runpy

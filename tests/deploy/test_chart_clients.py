@@ -1,7 +1,5 @@
 """How clients reach a release: brokers without storage, advertised addresses, and the pod of `helm test`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,8 +1,6 @@
 """The optional parts of the Helm chart: ids of the pods, volumes, the console behind an Ingress, alerts, the dashboard, and the
 way to the store of the archive."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

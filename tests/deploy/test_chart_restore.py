@@ -1,7 +1,5 @@
 """`restore.from` of the Helm chart: its manifests, and the program of its init container with a real meta service."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

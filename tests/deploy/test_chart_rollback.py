@@ -1,7 +1,5 @@
 """An upgrade that a rollback cannot undo says so, and a hook refuses this rollback."""
 
-from __future__ import annotations
-
 import json
 import runpy
 import subprocess

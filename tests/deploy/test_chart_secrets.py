@@ -1,7 +1,5 @@
 """The Secrets that the chart generates keep their values, with access to Kubernetes and without it."""
 
-from __future__ import annotations
-
 import base64
 import json
 import ssl

@@ -4,8 +4,6 @@ A run of Helm takes long. So the parser first sorts the values. The chart must a
 must refuse each bad one.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The numbers that the chart derives, and the values and upgrades that it refuses."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

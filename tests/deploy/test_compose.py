@@ -1,8 +1,6 @@
 """docker-compose.yml: Compose accepts it, the settings of the processes are valid, and the processes work
 together."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """The `docker run` lines of the manual, with real mounts and users, but without a container engine."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

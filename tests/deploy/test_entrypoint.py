@@ -1,7 +1,5 @@
 """Which data directory and which token the entry point gives to mq9. test_docker_run.py runs it with real mounts."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -4,8 +4,6 @@ A single server generates a token, because everybody could connect, and brokers 
 variable to add, and then clients work without credentials.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

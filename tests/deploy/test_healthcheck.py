@@ -1,7 +1,5 @@
 """`mq9-healthcheck` against prepared replies. test_image.py runs it against real servers."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 

@@ -1,8 +1,6 @@
 """The image: the content of the Dockerfile, and its two scripts, which run unchanged against real
 processes."""
 
-from __future__ import annotations
-
 import fnmatch
 import os
 import re

@@ -1,8 +1,6 @@
 """The dashboard, the alerts and the example for KEDA use only metrics that running servers have, and promtool accepts every
 expression."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

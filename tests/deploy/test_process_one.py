@@ -1,7 +1,5 @@
 """`mq9` as the first process of a container, which is the first process of a PID namespace here."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Behind HAProxy and nginx with the PROXY protocol, each port applies grants to the client's address, and audits it."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

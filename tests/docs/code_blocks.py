@@ -1,7 +1,5 @@
 """Finds the code blocks of a page of the manual, runs them, and compares their output."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -3,8 +3,6 @@
 docs/protocol/basics.md#reading-the-examples describes the notation.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The Python programs of the README, for tests that run them in other surroundings."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The first steps of a new user: clone, `make run`. This installs mq9, so the test is marked long."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

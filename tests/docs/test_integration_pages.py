@@ -1,7 +1,5 @@
 """The programs in the pages about MCP, frameworks, A2A and Celery."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

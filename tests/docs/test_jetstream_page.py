@@ -1,7 +1,5 @@
 """The programs and commands of docs/connect/jetstream.md, with a real broker and a real nats-server."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

@@ -1,7 +1,5 @@
 """`make run` with the newest Python, after an installation with another one has failed."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

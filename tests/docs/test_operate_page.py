@@ -1,7 +1,5 @@
 """Runs the commands of the guide for operators."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

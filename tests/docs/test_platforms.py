@@ -1,7 +1,5 @@
 """The installation on the platforms of the manual, with the oldest packages, and from any clone."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Each command has an example on the pages of the wire protocol, and each example is true."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

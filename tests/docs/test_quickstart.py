@@ -8,8 +8,6 @@
 The only change is the address: the examples use port 4222, but the broker under test has its own port.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The page about secrets names each secret setting of brokers and meta nodes."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

@@ -1,7 +1,5 @@
 """The examples of docs/build/debugging.md, as the project of a user: each Python block is the file that its first line names."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -4,8 +4,6 @@ A Python or TypeScript block is a file, which its first line names. A shell bloc
 program in this terminal, and is ready when it has printed the documented line. The first block prepares each terminal.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -1,7 +1,5 @@
 """Runs a program that has only the given variables of mq9."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 

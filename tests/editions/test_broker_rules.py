@@ -1,7 +1,5 @@
 """For each rule of a broker: the program of release 0.8, and the opposite one of 0.9."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Programs that follow the changelog of a release. Each docstring begins with that release."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator

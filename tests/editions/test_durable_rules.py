@@ -1,7 +1,5 @@
 """Durable functions of earlier releases, each beside the opposite program of release 0.9."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

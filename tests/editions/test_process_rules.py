@@ -1,7 +1,5 @@
 """The rules of Python programs, commands and meta nodes, with and without MQ9_EDITION."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

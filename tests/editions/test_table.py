@@ -1,7 +1,5 @@
 """The table of editions, and how a process reads its own."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The result that the README of the examples states for each of them."""
 
-from __future__ import annotations
-
 import re
 
 from tests.examples.programs import EXAMPLES

@@ -1,7 +1,5 @@
 """Runs the examples and `mq9` as a user does: as processes, and in a terminal."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,8 +1,6 @@
 """Runs each example against a real broker, two processes at the same time, and compares the results with the
 README."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Runs the examples while the broker is killed and restarted, and while agents die."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """The research agent repeats only the model call in which its worker dies, and waits without a worker."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import runpy

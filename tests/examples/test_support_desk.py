@@ -1,7 +1,5 @@
 """The support desk in a real browser: it works, and if it is broken, the console shows why within two clicks."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

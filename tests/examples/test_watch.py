@@ -1,7 +1,5 @@
 """`mq9 watch` in a terminal: stored messages, most urgent first, then new messages, until Ctrl-C."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """Access documents as people save them. What a line permits must never depend on the editor."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

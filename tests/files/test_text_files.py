@@ -1,7 +1,5 @@
 """Text files with every mark, encoding and line end that editors write."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 The run continues after a failure. `FOLDER/findings` gets the shortest input and the traceback for each line that has failed.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import traceback

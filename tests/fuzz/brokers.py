@@ -1,7 +1,5 @@
 """A new broker for each input of a fuzz target, so that the input alone repeats a failure."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ An input is a command (one byte), a mailbox (one byte), headers up to the first 
 request must get a JSON reply, which must never be INTERNAL.
 """
 
-from __future__ import annotations
-
 import sys
 
 import atheris

@@ -1,7 +1,5 @@
 """Changes whole words of an input. Changes of single bytes seldom leave JSON valid."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from random import Random

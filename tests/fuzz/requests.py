@@ -1,7 +1,5 @@
 """Hypothesis strategies for requests that a careless or hostile client could send."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Distributes the seeds or examples of a random test among `make test`, `make slow` and `make long`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

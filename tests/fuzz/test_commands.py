@@ -1,7 +1,5 @@
 """Random requests to a broker in this process: `on_command` never raises, and each request gets one reply."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterator

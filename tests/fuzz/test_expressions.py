@@ -1,7 +1,5 @@
 """Regular expressions take time in proportion to their input: clients choose most of these texts."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Callable, Iterator

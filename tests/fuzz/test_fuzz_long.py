@@ -1,7 +1,5 @@
 """Coverage-guided fuzzing of the commands and of the other targets, for `make long`. atheris exists only for Linux."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

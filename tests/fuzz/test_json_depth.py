@@ -1,7 +1,5 @@
 """One limit for the depth of JSON: the function, and every request."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterator

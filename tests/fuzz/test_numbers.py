@@ -1,7 +1,5 @@
 """No number in a request causes an internal error, however large it is."""
 
-from __future__ import annotations
-
 import pytest
 
 from mq9.testing.broker import InProcessBroker

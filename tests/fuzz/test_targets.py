@@ -1,7 +1,5 @@
 """The fuzz targets with the same changes of their seeds in each run, without atheris. `make fuzz` runs many more."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from random import Random
 

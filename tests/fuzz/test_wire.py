@@ -1,7 +1,5 @@
 """Random requests over a socket, in pieces and with changed bytes, do not affect other clients."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections import Counter

@@ -1,7 +1,5 @@
 """A program for Celery that does not know mq9. Its tasks report to the queue `marks`, and wait for the queue `gate`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from typing import Any

@@ -1,7 +1,5 @@
 """Agents whose tools a test calls in place of a language model."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import AsyncIterator, Callable

@@ -3,8 +3,6 @@
 The graph asks two questions. With `hang`, its last node never ends, so that a test can kill the program there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import operator
 import sys

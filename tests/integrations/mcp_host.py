@@ -1,7 +1,5 @@
 """An MCP host that uses tasks over HTTP, and the server that it talks to."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

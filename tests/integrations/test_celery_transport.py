@@ -1,7 +1,5 @@
 """The transport for kombu and the result backend, without workers."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 import subprocess

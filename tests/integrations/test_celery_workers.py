@@ -1,7 +1,5 @@
 """Workers of Celery as processes. Their program does not import mq9."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

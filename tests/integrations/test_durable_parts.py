@@ -1,7 +1,5 @@
 """The parts of mq9/integrations/durable without IO."""
 
-from __future__ import annotations
-
 import json
 import random
 import threading

@@ -1,7 +1,5 @@
 """A conversation is sealed anew when it is used, and `mq9 key usage` shows what is left."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The official tests of LangChain for tools, and a conversation of two agents without an event loop."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Iterator

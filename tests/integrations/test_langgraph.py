@@ -1,7 +1,5 @@
 """Graphs run as tasks."""
 
-from __future__ import annotations
-
 import operator
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The checkpointer that stores in the task."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

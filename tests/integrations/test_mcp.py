@@ -1,7 +1,5 @@
 """The tools of the MCP server, called with the official client in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

@@ -1,7 +1,5 @@
 """`mq9 mcp` and `mq9 inbox` as processes, as a coding agent starts them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

@@ -1,7 +1,5 @@
 """A model describes the agent that it needs."""
 
-from __future__ import annotations
-
 import secrets
 
 import pytest

@@ -1,7 +1,5 @@
 """The MCP extension for tasks, with the requests of a host over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

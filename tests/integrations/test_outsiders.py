@@ -1,7 +1,5 @@
 """What a model, the caller of a gateway and a handle may approve, and what they learn of errors."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import uuid

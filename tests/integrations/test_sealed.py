@@ -1,7 +1,5 @@
 """The integrations and sealed messages."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

@@ -1,7 +1,5 @@
 """A tool tells the model when it has cut a list."""
 
-from __future__ import annotations
-
 import pytest
 
 import mq9

@@ -1,7 +1,5 @@
 """A model learns who has got a message for which it gave no exact name."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs a script in a page of a headless browser, and collects its results."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tempfile

@@ -6,8 +6,6 @@ tests are skipped with a reason. All other problems are failures: a wrong lock f
 error when compiling.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

@@ -1,8 +1,6 @@
 """Both dialects on one mailbox: the published SDK (PyPI robustmq 1.0.0), the mq9 client, and a plain NATS
 client."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

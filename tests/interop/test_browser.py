@@ -1,7 +1,5 @@
 """Both generations of the official browser client, in a real headless browser, over ws:// and wss://."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,8 +1,6 @@
 """Runs the test programs of seven real clients: core NATS on nats-server and on a broker, mq9 commands on a
 broker."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -6,8 +6,6 @@ For each triple, a program sends a request, or subscribes if BODY is empty, and 
 messages. It prints the payload, the name and the value for each header, separated by tabs.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

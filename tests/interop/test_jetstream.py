@@ -1,7 +1,5 @@
 """The official clients for JavaScript, Go and Java use a bucket, an object store and a pull consumer of a broker."""
 
-from __future__ import annotations
-
 import subprocess
 from dataclasses import replace
 

@@ -1,8 +1,6 @@
 """All published LangChain tools (PyPI langchain-mq9 0.3.5, with robustmq 1.0.0), called as an agent calls
 them."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The unmodified NATS command line: its usual commands, and the mq9 commands as requests."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

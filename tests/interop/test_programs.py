@@ -1,8 +1,6 @@
 """A missing toolchain or an unreachable registry skips the tests of a client. All other problems are
 failures."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,8 +1,6 @@
 """The published, unmodified Python SDK (PyPI robustmq 1.0.0): the commands and queue groups of the v1
 dialect."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,8 +1,6 @@
 """Subscriptions of the published, unmodified Python SDK (PyPI robustmq 1.0.0): priorities, reconnects,
 groups, directory."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

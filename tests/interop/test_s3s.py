@@ -1,7 +1,5 @@
 """The archive with s3s-fs, an S3 server that checks credentials."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import urllib.request

@@ -1,7 +1,5 @@
 """A broker that archives messages when the test says so, in small blocks."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A broker with an audit log in this process, and functions that read its events."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Fixtures for tests of mailboxes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """A broker that can end without any last action, like a leader that dies. Its successor has exactly the committed rows."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker_node.storage.interface import Table

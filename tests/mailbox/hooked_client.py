@@ -1,7 +1,5 @@
 """A client whose socket a test can control from message to message."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 

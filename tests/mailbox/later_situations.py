@@ -1,7 +1,5 @@
 """Dead letters and tasks, for tests/access/test_later.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

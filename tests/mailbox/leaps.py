@@ -1,7 +1,5 @@
 """Lets a long time pass quickly. `advance` runs several ticks of each broker for each second."""
 
-from __future__ import annotations
-
 from mq9.testing.clock import ManualLoop
 
 

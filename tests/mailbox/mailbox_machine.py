@@ -1,7 +1,5 @@
 """A Hypothesis state machine that compares a mailbox of a broker with oracle.py."""
 
-from __future__ import annotations
-
 import base64
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Users on one server, or on the broker of a cluster that does not lead their mailboxes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Self

@@ -1,7 +1,5 @@
 """A simple model of a mailbox: lists and loops, without cursors, store or batches."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 TIERS = ("critical", "urgent", "normal", "low")

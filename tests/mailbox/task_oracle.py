@@ -1,7 +1,5 @@
 """A simple model of tasks and fenced leases: one group, one mailbox, lists and loops."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 RECONNECT_MS = 10_000

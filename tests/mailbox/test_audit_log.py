@@ -1,7 +1,5 @@
 """The audit log of one broker in this process: events of each command, offsets, retention, failed commits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

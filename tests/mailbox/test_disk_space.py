@@ -1,7 +1,5 @@
 """History gives way to new data and never to other programs, and no task passes the floor."""
 
-from __future__ import annotations
-
 import logging
 import re
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Corrupt rows and pages, and clients that disconnect during a reply, affect no other request."""
 
-from __future__ import annotations
-
 import msgspec
 
 from broker_node.storage.interface import Batch, Row, Table

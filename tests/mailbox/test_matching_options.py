@@ -1,7 +1,5 @@
 """With `must_match`, a CREATE opens only a mailbox that has the options of the request."""
 
-from __future__ import annotations
-
 import pytest
 
 from mq9.protocol.requests import DeliveryOptions

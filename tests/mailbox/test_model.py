@@ -1,7 +1,5 @@
 """Random commands, pauses, disconnects and restarts: the broker must reply exactly as the oracle does."""
 
-from __future__ import annotations
-
 from tests.fuzz.seeds import machine_test
 from tests.mailbox.mailbox_machine import MailboxMachine
 

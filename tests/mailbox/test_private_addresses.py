@@ -1,7 +1,5 @@
 """The address of a private mailbox is a secret: logs do not contain it, and only its owner gets it in replies."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_node.storage.interface import Table

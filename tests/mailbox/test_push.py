@@ -1,7 +1,5 @@
 """Push and the other commands of the v1 dialect, on the same mailboxes as the current protocol."""
 
-from __future__ import annotations
-
 import base64
 import json
 

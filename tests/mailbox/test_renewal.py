@@ -1,7 +1,5 @@
 """`renew` of MAILBOX.UPDATE begins the time to live of a mailbox again."""
 
-from __future__ import annotations
-
 from mq9.testing.broker import InProcessBroker
 
 

@@ -1,7 +1,5 @@
 """Lists show nothing about private mailboxes, and requests that read many rows do not block other clients."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterator
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """One broker that crashes and whose disk becomes full, or a cluster whose leaders change: the same interface for model tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

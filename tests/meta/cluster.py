@@ -8,8 +8,6 @@ async with MetaCluster(tmp_path) as cluster, Load(cluster) as load:
 report = await load.check()
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random
@@ -20,7 +18,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import grpc
 
@@ -40,7 +38,6 @@ READY = b" meta ready "
 DEADLINE_S = 30.0
 SECRET = "the secret of the nodes of this test"
 SECRETS = {name for name, field in FIELDS.items() if field.metadata["secret"]}
-T = TypeVar("T")
 
 # Shorter than in production, so that a test sees many elections and shortened journals, but long enough for a
 # busy machine.
@@ -63,7 +60,7 @@ SHORT_TIMES: dict[str, Any] = {
 }
 
 
-async def until(
+async def until[T](
     what: str,
     probe: Callable[[], Awaitable[T | None]],
     deadline_s: float = DEADLINE_S,

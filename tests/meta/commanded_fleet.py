@@ -6,8 +6,6 @@ of every fleet, the service must commit while the new nodes are absent, and the 
 all wanted nodes with every acknowledged command.
 """
 
-from __future__ import annotations
-
 import itertools
 from contextlib import suppress
 from pathlib import Path

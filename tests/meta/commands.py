@@ -1,11 +1,8 @@
 """Builds commands of the meta service, and applies them to a view or to a state machine."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from meta_service import rules
 from meta_service.api.v1 import meta_pb2 as meta
@@ -18,8 +15,6 @@ from meta_service.state import COMMAND_VERSION, State, StateUpdate
 from mq9.common.config.features import FEATURE_LEVEL
 
 BROKERS = ("a", "b", "c", "d")
-
-T = TypeVar("T")
 
 
 class StoredStateMachine:
@@ -184,7 +179,7 @@ class CommandedView:
             zone = f"z{number % zones}" if zones else ""
             self.run(rules.register, register("abcdefghij"[number], zone=zone))
 
-    def run(self, rule: Callable[[Change, T], pb.CommandResult], op: T) -> pb.CommandResult:
+    def run[T](self, rule: Callable[[Change, T], pb.CommandResult], op: T) -> pb.CommandResult:
         self.rev += 1
         change = Change(self.view, self.rev)
         result = rule(change, op)

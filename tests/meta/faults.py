@@ -1,7 +1,5 @@
 """What a disk can do to the directory of a meta node that does not run."""
 
-from __future__ import annotations
-
 import mmap
 import random
 import shutil

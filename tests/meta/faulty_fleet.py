@@ -8,8 +8,6 @@ Besides the checks of every fleet, an intact majority must serve, a leader must 
 entries that a peer has lost, and in the end every node must be a member again.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import Counter

@@ -9,8 +9,6 @@ The fleet checks all the time that each term has one leader, that all nodes have
 index, and that every acknowledged command stays in the history of every node.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 from pathlib import Path

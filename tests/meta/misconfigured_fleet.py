@@ -5,8 +5,6 @@ every fleet (one leader in each term, one history), the correctly configured maj
 within ITERATIONS_MAX iterations, and a planned change must end with the new list on all its nodes.
 """
 
-from __future__ import annotations
-
 import itertools
 import shutil
 from pathlib import Path

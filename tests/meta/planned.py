@@ -1,7 +1,5 @@
 """A cluster with the real rules and the real planner. Its brokers have no data, and do at once what they are asked for."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from typing import Any

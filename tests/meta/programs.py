@@ -9,8 +9,6 @@ check NODES
     survive with every possible leader, or `refused TEXT` if a node cannot start.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import socket

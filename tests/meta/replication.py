@@ -11,8 +11,6 @@ and reordered too.
 After each step, the log of every member of the in-sync set must have every acknowledged record.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A meta node that starts on the backup of a service whose members have changed."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The address book, with a name server that the test controls."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

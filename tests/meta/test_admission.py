@@ -1,7 +1,5 @@
 """A node with an empty disk: when it becomes a member."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path

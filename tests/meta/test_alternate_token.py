@@ -1,7 +1,5 @@
 """The API of a meta node during the rotation of its token."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The API of running nodes: sessions, retries, watches, access, and behaviour without a leader."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

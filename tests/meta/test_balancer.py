@@ -1,7 +1,5 @@
 """The plan for the leaders: who gets slots, when, and how many at a time."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from meta_service.api.shard_plan import ShardPlan

@@ -1,7 +1,5 @@
 """Which time the leading meta node gives to the brokers, for every combination of wrong clocks and restarts."""
 
-from __future__ import annotations
-
 import pytest
 
 from meta_service.api.v1 import meta_pb2 as meta

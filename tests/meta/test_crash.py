@@ -1,8 +1,6 @@
 """Killed and paused nodes and empty disks under load: no acknowledged write is lost, and the service
 continues."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Which leaders the meta service selects while brokers cannot reach each other."""
 
-from __future__ import annotations
-
 import pytest
 
 from meta_service.api.v1 import meta_pb2 as meta

@@ -1,7 +1,5 @@
 """The disk and the journal: order, corruption, locks, and the data after a crash."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Which replica leads a slot after all members of its in-sync set were gone, and when."""
 
-from __future__ import annotations
-
 import pytest
 
 from meta_service import elections, rules

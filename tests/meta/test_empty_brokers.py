@@ -1,7 +1,5 @@
 """What the meta service gives to brokers without data, and in what it does not believe them."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """The Raft thread of one node: every request gets a result, whatever happens to the node."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import Future, wait
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Feature levels: brokers and meta nodes of two adjacent releases in one cluster, and data of other
 releases."""
 
-from __future__ import annotations
-
 import lzma
 import struct
 import sys

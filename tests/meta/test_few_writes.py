@@ -1,7 +1,5 @@
 """A meta node writes nothing for the barriers of an idle cluster, and reports share their writes."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import time

@@ -1,7 +1,5 @@
 """The planner with brokers whose disks are full, and with splits that take long."""
 
-from __future__ import annotations
-
 import pytest
 
 from meta_service.late_splits import SPLIT_WAIT_S

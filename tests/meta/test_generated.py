@@ -1,7 +1,5 @@
 """The generated code agrees with proto/."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

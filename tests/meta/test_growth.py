@@ -1,7 +1,5 @@
 """--raise-replication: the order of the steps, and a meta node that takes them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which brokers the meta leader finds slow, and where the cluster then does without them."""
 
-from __future__ import annotations
-
 import pytest
 
 from meta_service.api.shard_plan import ShardPlan

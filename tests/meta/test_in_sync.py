@@ -1,7 +1,5 @@
 """`/healthz?in-sync=true` of meta nodes, with real processes."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import socket

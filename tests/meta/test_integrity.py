@@ -1,7 +1,5 @@
 """A node detects any corruption of one of its files at its start, unless the rows are whole."""
 
-from __future__ import annotations
-
 import logging
 import os
 import random

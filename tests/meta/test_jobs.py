@@ -1,7 +1,5 @@
 """Whatever the shards still need is listed with its reason, and becomes a problem if it makes no progress."""
 
-from __future__ import annotations
-
 from broker_node.cli.clusters.cluster_status import ClusterStatus
 from meta_service.api.jobs import COPY, DELETION, HAND_OVER, MOVE, SPLIT, new_job
 from meta_service.api.summary import summary

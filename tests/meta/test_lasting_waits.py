@@ -1,7 +1,5 @@
 """A meta node warns of a wait only if it lasts longer than planned work."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """The client of the meta service finds a node whose name had no address, or an old one. The test is the DNS server."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Commands change the meta nodes: what they refuse, and a fault at each step of a change."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import shutil

@@ -1,7 +1,5 @@
 """`mq9 cluster meta` changes real meta nodes under load, and a broker's session follows them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

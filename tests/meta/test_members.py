@@ -1,7 +1,5 @@
 """The stored members of one node: which lists it refuses, and which majorities it needs."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

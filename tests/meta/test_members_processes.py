@@ -1,7 +1,5 @@
 """Real meta nodes with wrong flags harm only themselves, and planned changes of --members work."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

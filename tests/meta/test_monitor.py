@@ -1,7 +1,5 @@
 """The monitoring pages of a running meta node."""
 
-from __future__ import annotations
-
 import json
 import re
 import urllib.error

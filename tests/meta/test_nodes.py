@@ -1,7 +1,5 @@
 """Which meta node a client tries next, and when its request names the cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from meta_service.api.channels import channel_target

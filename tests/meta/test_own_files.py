@@ -1,7 +1,5 @@
 """What a meta node does to its own files, and what it must tolerate."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Broken networks: each node has a network namespace, and tests disconnect it or block one direction."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

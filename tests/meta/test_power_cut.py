@@ -1,8 +1,6 @@
 """A power cut of all meta nodes at any moment loses no acknowledged command; without fsync it does, and the
 replay sees it."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -5,8 +5,6 @@ When PySyncObj is to be raised: read its changes, then raft.py against the metho
 and only then write the new digests down (docs/design/meta-service.md#pysyncobj).
 """
 
-from __future__ import annotations
-
 import ast
 import hashlib
 import inspect

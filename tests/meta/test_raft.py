@@ -1,7 +1,5 @@
 """Raft in random schedules with many failures, and one test for each defect of PySyncObj."""
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

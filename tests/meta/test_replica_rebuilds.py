@@ -1,7 +1,5 @@
 """When the replicas of a missing broker are rebuilt, where they go, and what the operator reads."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

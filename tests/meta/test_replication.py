@@ -1,8 +1,6 @@
 """The rules of the meta service keep every acknowledged record in thousands of schedules. Without one of
 them, they do not."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """A backup has the members of the meta service, and also fits other nodes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

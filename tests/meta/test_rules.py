@@ -1,7 +1,5 @@
 """What each command does to brokers and slots. No sequence of commands breaks the invariants."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

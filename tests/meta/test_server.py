@@ -1,7 +1,5 @@
 """One meta node in this process: it releases its data and its ports, however it ends."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

@@ -5,8 +5,6 @@ rates, heartbeats and replies are late or lost, old leaders do not know that the
 newest leader can commit. Time is a number.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

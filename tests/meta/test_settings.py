@@ -1,7 +1,5 @@
 """The settings of a meta node: precedence, ranges, and rules between settings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

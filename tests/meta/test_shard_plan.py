@@ -1,7 +1,5 @@
 """The planner brings every cluster to few, balanced shards, copies little for that, and then does nothing."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

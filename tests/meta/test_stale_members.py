@@ -1,7 +1,5 @@
 """A meta node with a wrong secret, an old disk or an empty one harms only itself."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import suppress

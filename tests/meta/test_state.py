@@ -1,7 +1,5 @@
 """The state machine: the same commands give the same bytes, and repeated or wrong commands change nothing."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

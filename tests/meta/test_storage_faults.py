@@ -5,8 +5,6 @@ test_wrong_members.py runs the same nodes with wrong lists of members.
 MQ9_META_SCHEDULES=10000 pytest -s -m long tests/meta/test_storage_faults.py
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Summaries of the cluster state, and the choice of leaders."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from meta_service.api.summary import balancing_transfers, summary

@@ -1,7 +1,5 @@
 """The Raft port: authentication, frames, and the limits on what strangers can cause."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """The state for readers: revisions, deltas, and when watchers wake up."""
 
-from __future__ import annotations
-
 import anyio
 import pytest
 

@@ -1,7 +1,5 @@
 """Brokers without storage in the meta service: they get no slot, count for nothing, and leave nothing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

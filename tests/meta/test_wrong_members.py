@@ -3,8 +3,6 @@
 MQ9_META_SCHEDULES=10000 pytest -s -m long tests/meta/test_wrong_members.py
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

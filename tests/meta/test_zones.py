@@ -1,7 +1,5 @@
 """Which zones a cluster cannot lose, and how `mq9 cluster status` shows them."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

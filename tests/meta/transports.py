@@ -1,7 +1,5 @@
 """Runs real transports of the Raft port, and records their events."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

@@ -8,8 +8,6 @@ victims, but real processes never repeat a run exactly. Faults of the network an
 otherwise. After each ten faults, all jobs of the cluster must end, and the checkers read all data.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

@@ -1,7 +1,5 @@
 """The connections and background tasks of the workloads. They end together: with their round, or before a restore."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress

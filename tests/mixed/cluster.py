@@ -3,8 +3,6 @@
 This module is their operator and their supervisor: it starts them, notices those that end, and waits until they are in sync.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Awaitable, Callable

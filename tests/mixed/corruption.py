@@ -3,8 +3,6 @@
 Each function gets a file and an older copy of it, which shows the recent writes, and returns what it has done.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 Unlike paho, it needs no thread, and it leaves a broker that stands still after some seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from itertools import cycle

@@ -1,7 +1,5 @@
 """A separate file system for each broker. A fault can change its size while the broker runs."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterable

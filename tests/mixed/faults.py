@@ -3,8 +3,6 @@
 A fault begins when the cluster is in sync. When it returns, all processes run and all links work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The kinds of violations that a checker reports for a history."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -3,13 +3,11 @@
 See docs/design/replication.md#full-disks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import mq9
 from tests.mixed.cluster import BROKERS, Stuck, wait_until
@@ -17,14 +15,14 @@ from tests.mixed.faults import FaultTarget, named
 from tests.mixed.history import FAILURES, PATIENCE_S
 from tests.mixed.maintenance import join_or_drain
 
-T = TypeVar("T")
-
 MAILBOXES: Final = [f"filling{number}" for number in range(8)]
 PAYLOAD: Final = bytes(range(256)) * 2000
 SPACES_MIB: Final = (0, 2, 8, 20)
 
 
-async def _patiently(scene: FaultTarget, operation: str, request: Callable[[], Awaitable[T]]) -> T:
+async def _patiently[T](
+    scene: FaultTarget, operation: str, request: Callable[[], Awaitable[T]]
+) -> T:
     try:
         return await asyncio.wait_for(scene.history.insist(operation, request), PATIENCE_S)
     except TimeoutError:

@@ -4,22 +4,18 @@ Faults and violations are printed at once. `history.jsonl` has all events, with 
 processes use too.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterable
-from typing import Final, TextIO, TypeVar
+from typing import Final, TextIO
 
 import nats.errors
 
 from mq9.errors import Mq9Error
 from tests.cluster.load import pause
 from tests.mixed.verdict import Kind, Verdict
-
-T = TypeVar("T")
 
 # The longest wait for anything that must happen. It is so long that only a cluster that is stuck reaches it, not a slow one.
 PATIENCE_S: Final = 240.0
@@ -68,7 +64,7 @@ class History:
         ] += 1
         self.record("error", operation=operation, failure=repr(failure))
 
-    async def insist(self, operation: str, request: Callable[[], Awaitable[T]]) -> T:
+    async def insist[T](self, operation: str, request: Callable[[], Awaitable[T]]) -> T:
         """Repeat a request that is safe to repeat, until it succeeds."""
         while True:
             try:

@@ -3,8 +3,6 @@
 Rounds keep each check small, however long the run is, and show a loss within minutes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """What an operator does to a cluster under load: add and remove a broker, also during a fault, and restore backups."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import shutil

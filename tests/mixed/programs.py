@@ -4,8 +4,6 @@ A program is a list of operations, and the input of a task. Each operation gets 
 another text at each call. So a step that runs again, or a value that reaches the wrong call, changes what later operations see.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections import Counter, defaultdict

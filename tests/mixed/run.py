@@ -1,7 +1,5 @@
 """A whole run: the order of its faults, its rounds, and the last check of all data."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

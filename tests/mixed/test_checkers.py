@@ -1,7 +1,5 @@
 """The checkers with invented histories: each one accepts what the product may do, and reports what it must not do."""
 
-from __future__ import annotations
-
 import io
 import math
 from typing import Any

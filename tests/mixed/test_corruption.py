@@ -1,7 +1,5 @@
 """Each kind of corruption changes a file as its name says. Otherwise a run would survive faults that never happened."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 from typing import Final

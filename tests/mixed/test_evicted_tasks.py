@@ -1,7 +1,5 @@
 """What people and other protocols see of trimmed and evicted tasks, and of a mailbox that fills up."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress

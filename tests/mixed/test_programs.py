@@ -1,7 +1,5 @@
 """Random programs on one broker, while workers and the broker crash. The seed selects the programs and the crashes."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 from random import Random

@@ -1,7 +1,5 @@
 """Runs of `python -m tests.mixed`: all features at once on real processes lose nothing, and a sabotaged run is noticed."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The stand-in of `simulate` and a real broker give the same for the same programs."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """The violations of a run, and the comparisons that several checkers need. This module knows no broker."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Iterable
 from enum import StrEnum

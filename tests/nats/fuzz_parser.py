@@ -6,8 +6,6 @@ The parser may raise only ProtocolError. It must return the same frames for a st
 byte, and in three pieces.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 

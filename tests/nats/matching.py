@@ -1,7 +1,5 @@
 """A simple implementation of NATS wildcards. Tests compare the subscription tree of the broker with it."""
 
-from __future__ import annotations
-
 
 def matches(pattern: bytes, subject: bytes) -> bool:
     """Whether a valid subscription `pattern` matches a valid published `subject`."""

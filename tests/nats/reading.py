@@ -1,7 +1,5 @@
 """Functions that parse a stream in different chunks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
 

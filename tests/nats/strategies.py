@@ -1,7 +1,5 @@
 """Hypothesis strategies for client streams. An example consists of the bytes and their frames."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from mq9.nats.frames import Connect, Frame, Ping, Pong, Publish, Subscribe, Unsubscribe

@@ -1,7 +1,5 @@
 """Two minutes of coverage-guided fuzzing for `make long`. This needs atheris, which exists only for Linux."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

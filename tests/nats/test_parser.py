@@ -1,7 +1,5 @@
 """The parser with selected input: every verb, every limit and every error."""
 
-from __future__ import annotations
-
 import inspect
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """The result does not depend on the chunks of a stream, and the parser raises only ProtocolError."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

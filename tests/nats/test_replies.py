@@ -1,7 +1,5 @@
 """The codec of the client: it reads what the codec of the broker writes, and the other way round."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

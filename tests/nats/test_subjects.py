@@ -1,7 +1,5 @@
 """Valid subjects, and the matching of wildcards."""
 
-from __future__ import annotations
-
 import pytest
 
 from mq9.common.config.limits import CONTROL_LINE_BYTES_MAX

@@ -1,7 +1,5 @@
 """A port on 127.0.0.1 for a broker with the test clock, so that the real client and the commands of `mq9` can use it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable

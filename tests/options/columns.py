@@ -1,7 +1,5 @@
 """The columns of the table. Each event sends the message, happens to it, and ends when the message waits for a worker again."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys

@@ -4,8 +4,6 @@ A probe begins while the message waits, and returns whether the broker behaves a
 the broker must remember something, so that a restart or a change of leader also happens there.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """What the table does not show of redrive, export and import: several messages, repetitions, and what is missing."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import AsyncIterator

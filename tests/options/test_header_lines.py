@@ -1,7 +1,5 @@
 """`value`, `has`, `without` and `with_values` follow the rule of the parser of a SEND, for each option and spelling."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import pytest

@@ -1,7 +1,5 @@
 """One test for each cell of the table in docs/reference/options.md, for a message and for a task. The page explains its words."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

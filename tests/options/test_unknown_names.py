@@ -1,7 +1,5 @@
 """A mistyped field, `mq9-` header or priority is refused, but only in a new request."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

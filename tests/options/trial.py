@@ -1,7 +1,5 @@
 """The brokers, the clients and the clock of one test of the table."""
 
-from __future__ import annotations
-
 import io
 import math
 import time

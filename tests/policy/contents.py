@@ -1,7 +1,5 @@
 """Seeded contents of each form that the content policy decodes."""
 
-from __future__ import annotations
-
 import base64
 import json
 import quopri

@@ -1,7 +1,5 @@
 """An OpenAI-compatible service for guard, judge and embeddings, with a fault that can change."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """A guard inside the test's process, whose verdict is written in each message."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from secrets import token_hex

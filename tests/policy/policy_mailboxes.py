@@ -1,7 +1,5 @@
 """A mailbox with a content policy, on one broker or in a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Grants, the content policy and the audit log treat a burst with options like single SENDs."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

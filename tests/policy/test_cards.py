@@ -1,7 +1,5 @@
 """The content policy and the check of addresses, for each way in which an agent publishes something."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Which part of a model's reply is its verdict."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

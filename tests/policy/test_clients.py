@@ -1,7 +1,5 @@
 """Programs with the Python client meet the content policy of a real server."""
 
-from __future__ import annotations
-
 import pytest
 
 import mq9

@@ -1,7 +1,5 @@
 """What each kind finds, in text as people and programs write it."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

@@ -1,7 +1,5 @@
 """A file by reference is no way around grants, quotas and the content policy."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Guards with real processes: `mq9 agent guard`, its endpoint, and a tenant of a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

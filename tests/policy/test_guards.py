@@ -1,7 +1,5 @@
 """Guards, on one broker and in a cluster, with the test clock."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """Tasks that a guard has quarantined."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any

@@ -1,7 +1,5 @@
 """The score for prompt injection, with the real model. test_quality.py tests how often it is right."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The `check` and `pattern` lines of the access document."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_node.access.rules.policy import Policy

@@ -1,7 +1,5 @@
 """Readers of live output get no part of what the policy refuses, and all of the rest."""
 
-from __future__ import annotations
-
 import json
 import textwrap
 

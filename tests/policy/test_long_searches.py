@@ -1,7 +1,5 @@
 """Long searches leave the event loop, and change neither findings nor the order of a sender."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

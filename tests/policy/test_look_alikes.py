@@ -1,7 +1,5 @@
 """Ids and placeholders pass, and real values beside them are still found."""
 
-from __future__ import annotations
-
 import base64
 import json
 import quopri

@@ -1,7 +1,5 @@
 """Guard, judge and embeddings with each fault of a model, with the shipped commands."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """What the times and failures of requests say about a model, with the test clock."""
 
-from __future__ import annotations
-
 import pytest
 
 from mq9.common.net.model_health import Cause, ServiceError, ServiceHealth

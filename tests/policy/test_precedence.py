@@ -1,7 +1,5 @@
 """For each kind, the most specific line that names it counts."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_node.policy.checks import Action, Check, Checks

@@ -1,7 +1,5 @@
 """The detectors stay as good as docs/run/security.md says, on the data of `python -m bench.policy`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

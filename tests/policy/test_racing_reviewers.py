@@ -1,7 +1,5 @@
 """A reviewer rejects a held task whose end has not reached the quarantine yet."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any

@@ -1,7 +1,5 @@
 """A check that lacks the result of a search is never taken for a clean one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

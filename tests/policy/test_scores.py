@@ -1,7 +1,5 @@
 """Messages that wait for the score for prompt injection, with the real model."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The content policy reads a snapshot that is an object, and does not stop a task because of its long input."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from mq9.common.config.limits import (

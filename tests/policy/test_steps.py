@@ -1,7 +1,5 @@
 """The content policy reads steps like snapshots, and signals like answers."""
 
-from __future__ import annotations
-
 from mq9.testing.broker import header_block
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.conftest import desk  # noqa: F401  # a fixture

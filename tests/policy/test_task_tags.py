@@ -1,7 +1,5 @@
 """The action `tag` marks a task for everything that `reject` would refuse in it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

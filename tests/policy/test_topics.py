@@ -1,7 +1,5 @@
 """Rules by examples, with the real model."""
 
-from __future__ import annotations
-
 import base64
 import json
 

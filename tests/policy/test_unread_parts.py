@@ -1,7 +1,5 @@
 """Behind each bound of a search, content is either found or reported as `partial`."""
 
-from __future__ import annotations
-
 import base64
 import json
 import random

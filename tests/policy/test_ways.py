@@ -1,7 +1,5 @@
 """Every way into a mailbox, on one broker and in a cluster, compared with a model of the policy."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Callable

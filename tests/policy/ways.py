@@ -1,7 +1,5 @@
 """The ways of tests/access/ways.py, those that only a policy treats apart, and their fixture."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterator
 from pathlib import Path

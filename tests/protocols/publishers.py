@@ -1,7 +1,5 @@
 """Publishers that wait for a confirmation, with the usual libraries of each protocol, and without idempotency ids."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -3,8 +3,6 @@
 The priority of a letter is its header `mq9-priority`. A protocol with priorities of its own translates it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

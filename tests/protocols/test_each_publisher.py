@@ -1,7 +1,5 @@
 """The publishers of all protocols in a planned stop and in a burst: exactly the confirmed messages are stored."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -1,7 +1,5 @@
 """A message is written with each protocol, and read with each, in each way to run mq9."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

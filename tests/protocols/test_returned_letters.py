@@ -1,7 +1,5 @@
 """The readers of each protocol pass a dead letter that returns to another group."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

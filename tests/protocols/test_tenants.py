@@ -1,7 +1,5 @@
 """Two tenants write and read the same names with each protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import closing

@@ -1,7 +1,5 @@
 """In each protocol, a message costs nothing for the consumers that do not get it."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from typing import Any

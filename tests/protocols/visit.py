@@ -1,7 +1,5 @@
 """A broker with the test clock opens the real port of a protocol, for the visit of one client."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace

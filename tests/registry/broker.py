@@ -4,8 +4,6 @@ The test runs the event loop and controls the embedding model.
 
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

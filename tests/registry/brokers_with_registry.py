@@ -1,7 +1,5 @@
 """One server or a cluster in this process, in which each agent is in the registry of its leader."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Fixtures: registries on LMDB and in memory, with a model for tests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

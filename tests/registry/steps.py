@@ -1,7 +1,5 @@
 """Steps for tests of the registry: register, search, let time pass, and read stored agents."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

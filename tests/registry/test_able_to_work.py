@@ -1,7 +1,5 @@
 """An agent is online only while it can work, and may. Its mailbox keeps its settings."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_node.storage.interface import Table

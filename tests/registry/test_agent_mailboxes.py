@@ -1,7 +1,5 @@
 """An agent that DISCOVER returns can be contacted, whether or not it has created its mailbox."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, cast

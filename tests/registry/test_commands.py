@@ -1,7 +1,5 @@
 """REGISTER, REPORT, UNREGISTER, and the DISCOVER replies after them."""
 
-from __future__ import annotations
-
 import json
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """Concurrent registrations and queries, with the real threads of the registry."""
 
-from __future__ import annotations
-
 import random
 import threading
 

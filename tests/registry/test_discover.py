@@ -1,7 +1,5 @@
 """DISCOVER: filters, ranking and pages."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The embedding models, and the choice of the current one."""
 
-from __future__ import annotations
-
 import importlib.util
 import threading
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The OpenAI-compatible provider with local HTTP servers that work, fail or block."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager, suppress

@@ -1,7 +1,5 @@
 """DISCOVER explains its results: the skill and the sentence that match best, and the common words."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Searches that need more hits than the filter allows."""
 
-from __future__ import annotations
-
 import json
 
 from broker_node.registry.card_terms import terms_of

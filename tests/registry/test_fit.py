@@ -1,7 +1,5 @@
 """Which agents fit a description, with a model for tests and without a model."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Which agents fit with the default model. `python -m bench.routing` measures all labelled requests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any

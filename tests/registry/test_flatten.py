@@ -1,7 +1,5 @@
 """Extraction of searchable texts from registered bodies."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The download of the language model by a real broker, from a server that stands in for huggingface.co."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Several processes run one agent: it has the card of the newest one that runs."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A large registry loads stored terms, and reads cards on first use. Its results are those of a small one."""
 
-from __future__ import annotations
-
 import hashlib
 import threading
 

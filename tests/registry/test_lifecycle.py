@@ -1,7 +1,5 @@
 """TTL, heartbeats, states, versions, restarts, and changes of the embedding model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

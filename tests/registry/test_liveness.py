@@ -1,7 +1,5 @@
 """Heartbeats stay in memory, and one KEEPALIVE renews all agents of a client."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from functools import partial

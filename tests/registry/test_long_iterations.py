@@ -1,7 +1,5 @@
 """A large registry works in steps, and its results stay right if cards change between two steps."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Texts in other languages than English: recognition, pieces, vectors, and the ranking with the real models."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 from typing import Any

@@ -1,7 +1,5 @@
 """The name of an agent leads to its mailbox, and no later client can divert it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -5,8 +5,6 @@ slightly below the measured ones, so that it fails for a worse ranking, but not 
 scores changes.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from bench.discovery import evaluate, read

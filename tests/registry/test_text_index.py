@@ -1,7 +1,5 @@
 """Keyword search: the matches of a query, and robustness against any text."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

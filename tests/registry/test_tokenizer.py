@@ -1,7 +1,5 @@
 """The tokenizer, compared with ids of the reference (tokenizers 0.22, tokenizer.json of all-MiniLM-L6-v2)."""
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

@@ -1,7 +1,5 @@
 """The vector index, compared with a plain search, with and without the graph."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Vectors that are stored with one byte for each dimension."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from broker_node.registry.embedding import unit

@@ -1,7 +1,5 @@
 """A watch gets a snapshot and then the changes, and is right again after any interruption."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

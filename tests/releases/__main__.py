@@ -3,8 +3,6 @@
 docs/contributing/releases.md#earlier-releases describes the command. Further arguments go to pytest.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 

@@ -7,8 +7,6 @@ A test uses internals if it, or a helper, fixture or constant of its file that i
 - the name of a function with which a driver of the conformance suite exposes its client's parts.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Collection, Iterator
 from typing import Final

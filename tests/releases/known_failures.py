@@ -1,7 +1,5 @@
 """Reads known_failures.toml: the tests of earlier releases that fail, with the reasons."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -8,8 +8,6 @@ Both sides share the package `mq9`, so one process cannot have an old client and
 No test file changes. The copy of sitecustomize.py decides which code each process gets.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 Here, all of `tests` and `sdk` belongs to the earlier release, except what mixed_tree.py links.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import shutil

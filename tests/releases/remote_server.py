@@ -4,8 +4,6 @@ The test process has the old `mq9`, so the servers run in one helper process: th
 program. It reads calls from standard input and writes their results, as one line of JSON each.
 """
 
-from __future__ import annotations
-
 import atexit
 import json
 import os

@@ -10,8 +10,6 @@ imported, because pytest imports the old file in any case. A program that finds 
 tree counts as changed, since that file can differ.
 """
 
-from __future__ import annotations
-
 import ast
 from collections import defaultdict
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Agents whose fitness the test decides, on one server or in a cluster. tests/registry checks who really fits."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Two agents in the real registry, which scores by keywords, and the ways in which one leaves."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The status of an agent, and of its waiting tasks, shows its pause and its successor."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Only an agent that fits gets a request, equal ones share the load, and each decision explains itself."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

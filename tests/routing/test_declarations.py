@@ -1,7 +1,5 @@
 """A REGISTER declares which agent it replaces, or that its own is temporary."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from itertools import pairwise

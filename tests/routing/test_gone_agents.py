@@ -1,7 +1,5 @@
 """The unfinished routed work of an agent that is gone moves to its successor."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_node.registry.fit.query import LESS_FIT

@@ -1,7 +1,5 @@
 """An agent leaves a tenant of a real cluster, which also loses a broker."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from hashlib import sha256

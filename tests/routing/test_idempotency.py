@@ -1,7 +1,5 @@
 """A request for a capability runs once, whatever changes between its retries."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from itertools import count

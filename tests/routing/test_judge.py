@@ -1,7 +1,5 @@
 """The judge of routing, with the test clock. The test plays the judge, and keywords give scores."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The judge with real processes: `mq9 agent judge`, its endpoint, and tenants."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

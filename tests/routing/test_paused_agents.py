@@ -1,7 +1,5 @@
 """Routing treats an agent with a paused mailbox as busy, and never as gone."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_node.registry.fit.query import LESS_FIT

@@ -1,7 +1,5 @@
 """Routing with the real registry: in a tenant of a cluster that loses a broker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import AsyncExitStack

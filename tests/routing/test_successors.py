@@ -1,7 +1,5 @@
 """The absence of an agent makes no other agent fit. The real registry scores by keywords."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

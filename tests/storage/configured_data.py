@@ -4,8 +4,6 @@
 `check`, so neither may ask for more. Nothing here expires, because a fixture can have any age.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, Final
 

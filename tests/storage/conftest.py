@@ -1,8 +1,6 @@
 """Stores for the storage tests. Their files are small, so that a test can copy and corrupt hundreds of
 them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

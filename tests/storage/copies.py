@@ -1,7 +1,5 @@
 """A copy of one data directory, as a backup makes it."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Corrupts files, as a disk does."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

@@ -1,7 +1,5 @@
 """The fixture that compiles the library which makes disk calls fail."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Starts the programs of programs.py."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -27,8 +27,6 @@ limited_memory DIR
     Fills the store in DIR in a process with little free address space, and writes the results.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import sys

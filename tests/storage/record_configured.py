@@ -5,8 +5,6 @@ A fixture has the directories that `fill` leaves behind, and a backup of the run
 suspended/record.py says how to keep the host name out of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

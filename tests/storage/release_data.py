@@ -1,7 +1,5 @@
 """The data in the fixture of each release: `fill` writes it, and `check` reads all of it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A group commit on a store whose writes the test delays, or lets fail."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections import deque

@@ -1,7 +1,5 @@
 """Lists, packs and unpacks the data directories of earlier formats and releases."""
 
-from __future__ import annotations
-
 import io
 import lzma
 import os

@@ -1,7 +1,5 @@
 """A streamed data file is one that LMDB accepts, and a backup does not endanger its server."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

@@ -1,8 +1,6 @@
 """Group commit: order, atomicity, the thread of a commit, and the results of the completions after a
 failure."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """No reply waits for a commit that it does not need, or for more input."""
 
-from __future__ import annotations
-
 from tests.storage.scripted_commit import ScriptedCommit
 
 

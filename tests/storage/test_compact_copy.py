@@ -1,7 +1,5 @@
 """A copy for a backup needs only the space of the data, and is a complete store."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

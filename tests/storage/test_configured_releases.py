@@ -3,8 +3,6 @@
 record_configured.py writes the fixtures.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The storage contract of broker_node/storage/interface.py, for every implementation."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from functools import partial

@@ -1,8 +1,6 @@
 """Corrupt files: the store returns no wrong data, the verification reports all corruption, and restarts do not
 crash again and again."""
 
-from __future__ import annotations
-
 import random
 import re
 import shutil

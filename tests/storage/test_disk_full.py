@@ -1,8 +1,6 @@
 """A full_store disk: the store rejects new data, accepts deletes and acknowledgements, and recovers when
 there is space."""
 
-from __future__ import annotations
-
 import os
 import resource
 import shutil

@@ -1,8 +1,6 @@
 """After any failed disk call the store acknowledges nothing more, and keeps all earlier acknowledged
 commits."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

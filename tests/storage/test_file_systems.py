@@ -1,7 +1,5 @@
 """Data directories on network file systems."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -5,8 +5,6 @@ after the format version, the number of tables and the level. After a change of 
 and keep the older ones: python -m tests.storage.test_formats
 """
 
-from __future__ import annotations
-
 import json
 import lzma
 import shutil

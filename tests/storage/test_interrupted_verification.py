@@ -1,7 +1,5 @@
 """A verification that is killed from outside says nothing about the data."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A crash can leave the data file in any state since the last checkpoint. The journal contains the later commits."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A corrupt key of an acknowledged range is reported as corruption."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_node.storage.layout import TIERS, acked_key, unpack_acked_key

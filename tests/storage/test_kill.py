@@ -1,7 +1,5 @@
 """kill -9 under load: the next start finds all acknowledged commits, and no partial one."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 from pathlib import Path

@@ -1,8 +1,6 @@
 """The parts of LmdbStore that are not in the contract: the directory, its lock, its format, the map and the
 ballast."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """Whatever happens to the files of a crashed store, it opens with all acknowledged commits, or reports the loss."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from collections import Counter

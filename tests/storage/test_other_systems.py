@@ -1,7 +1,5 @@
 """The storage tests without the functions that macOS does not have (tests/support/fewer_functions), in processes of their own."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The quick check of a large data file finds the lost and misplaced writes that the complete check finds."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A broker pauses its commits for a backup, and a backup holds the data of one moment."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,8 +1,6 @@
 """A power cut at any moment loses no acknowledged commit. Without fsync it does, and the replay detects
 it."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections import Counter

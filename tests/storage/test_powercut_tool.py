@@ -1,7 +1,5 @@
 """Tests of the power-cut replay, with programs whose durable data is obvious."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

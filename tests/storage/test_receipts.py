@@ -1,7 +1,5 @@
 """The receipts of pushed messages when the data of a single broker becomes that of a cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from broker_node.storage.layout import SEQUENCE_BITS

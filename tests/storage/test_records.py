@@ -1,7 +1,5 @@
 """The fast functions for records create the same bytes as the general ones, and errors contain no addresses."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -4,8 +4,6 @@ A fixture is a compressed copy of the directories that `fill` leaves behind. Mak
 with its own code: python -m tests.storage.test_releases VERSION
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Backups in S3 above the thresholds of boto3 and of S3, and with a store that stalls."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import closing

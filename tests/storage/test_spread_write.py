@@ -1,7 +1,5 @@
 """A transaction of LMDB runs beside later commits. Reads, a crash and a failure must not show this."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path

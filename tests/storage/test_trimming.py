@@ -1,7 +1,5 @@
 """Trimming returns free pages to the disk, and never a page that anybody still needs."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import subprocess

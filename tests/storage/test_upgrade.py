@@ -4,8 +4,6 @@ its directories.
 The newer release is a copy of the source code with one more member of `Table`.
 """
 
-from __future__ import annotations
-
 import lzma
 import os
 import shutil

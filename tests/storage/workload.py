@@ -4,8 +4,6 @@ Commit N adds a few messages to mailboxes and deletes some older ones, with the 
 broker. All rows follow from N, so a test can check a store by the number of its last commit.
 """
 
-from __future__ import annotations
-
 import random
 
 from broker_node.storage import layout, records

@@ -1,7 +1,5 @@
 """A parent whose subtasks ask, for the tests of the protocols through which callers see and answer questions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ It saves each upload as it arrives, so chunks and trailers become content. Delet
 the name of the access key, and no signatures.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

@@ -5,8 +5,6 @@ with start(tmp_path) as tab:
     tab.wait_for("document.querySelector('h1')?.textContent === 'Agents'")
 """
 
-from __future__ import annotations
-
 import base64
 import itertools
 import json

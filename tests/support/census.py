@@ -9,8 +9,6 @@
 A leak is a container that keeps an entry for something that does not exist any more. Counts show it exactly; megabytes do not.
 """
 
-from __future__ import annotations
-
 import gc
 import types
 from collections import Counter

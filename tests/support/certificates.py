@@ -1,7 +1,5 @@
 """Certificates for one test run: authorities and the certificates that they sign."""
 
-from __future__ import annotations
-
 import datetime as dt
 import ipaddress
 import ssl

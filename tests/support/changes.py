@@ -1,7 +1,5 @@
 """Finds the tests that a change can affect, from the table in folders.py and from the text of the tests."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """OpenAI-compatible chat services for the judge and the guard: a mock, and a real model."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

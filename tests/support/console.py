@@ -1,7 +1,5 @@
 """Operates the web console in a real browser: logs in, clicks, and fills in forms."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

@@ -7,8 +7,6 @@
 writes the counts to a pipe there.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

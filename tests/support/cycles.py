@@ -7,8 +7,6 @@
 A server freezes its old objects, so each cycle that it drops stays until a rare full collection.
 """
 
-from __future__ import annotations
-
 import gc
 import threading
 import weakref

@@ -1,7 +1,5 @@
 """An OpenAI-compatible embedding service that checks keys. Its vectors have no meaning."""
 
-from __future__ import annotations
-
 import hashlib
 
 from aiohttp import web

@@ -1,19 +1,14 @@
 """The event loop of async tests. It keeps races in gRPC and asyncio from failing a later test."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl
 from collections.abc import Callable
 from contextvars import Context
-from typing import TypeVarTuple
-
-Ts = TypeVarTuple("Ts")
 
 
 class EventLoop(asyncio.SelectorEventLoop):
-    def call_soon_threadsafe(
+    def call_soon_threadsafe[*Ts](
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.Handle:
         """Ignore a callback for a closed loop.

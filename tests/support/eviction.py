@@ -1,7 +1,5 @@
 """Brings finished tasks under pressure, with the Python client."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

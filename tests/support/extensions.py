@@ -1,7 +1,5 @@
 """For tests outside the folder of an extension: they must pass, or be skipped, in a broker without it."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_node.installed import FOLDERS

@@ -1,7 +1,5 @@
 """Prints the files whose tests took the most time, with their fixtures. tests/conftest.py imports the hook."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import chain
 from typing import Final

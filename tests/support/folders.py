@@ -5,8 +5,6 @@ test is in exactly one part. A change outside the table, such as one of the Make
 tests. changes.py adds the tests that import a changed file, or contain its name.
 """
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass
 from functools import cache
 from typing import Final

@@ -5,8 +5,6 @@ process between the template and the server reports its id and its end. Other co
 settings, are started in the ordinary way.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import json

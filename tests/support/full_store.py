@@ -1,7 +1,5 @@
 """A store whose commits fail as if the disk were full."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker_node.storage.memory_store import MemoryStore

@@ -1,7 +1,5 @@
 """Compares the work for one event among few and among many waiting clients."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from types import FrameType

@@ -1,7 +1,5 @@
 """Texts in several scripts for headers, and an independent decoder for their ASCII form."""
 
-from __future__ import annotations
-
 from email.header import decode_header, make_header
 from typing import Final
 

@@ -6,8 +6,6 @@
 broker decides, because such a part can also belong to another broker, or to one that has crashed.
 """
 
-from __future__ import annotations
-
 import gc
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence

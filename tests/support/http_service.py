@@ -1,7 +1,5 @@
 """Local HTTP servers for tests. Each one runs in its own thread, and the test provides the handler."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterator

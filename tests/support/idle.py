@@ -11,8 +11,6 @@ The brokers in this process report themselves (broker_node/base/observers.py). S
 (forked.py): they get a signal, and reply on a socket. A test that ends with work that cannot finish has the mark `unfinished`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import json

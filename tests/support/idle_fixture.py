@@ -1,7 +1,5 @@
 """Runs the checks of idle.py for every test. tests/conftest.py imports the fixtures and the hook."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """An issuer of OAuth access tokens, with the file that contains its public key."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

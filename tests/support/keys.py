@@ -1,7 +1,5 @@
 """Key files of two agents for tests with sealed messages."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, NamedTuple
 

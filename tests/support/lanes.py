@@ -1,7 +1,5 @@
 """Divides the tests into two lanes, each of which runs one real cluster at a time."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import pytest

@@ -3,8 +3,6 @@
 Each folder of tests can have a file `later_situations.py` with a list `SITUATIONS`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field

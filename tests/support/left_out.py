@@ -3,8 +3,6 @@
 A test belongs here only if it or its build takes about ten seconds or more, and CI keeps other tests of the same feature.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 # By file: its functions, or none for the whole file.

@@ -8,8 +8,6 @@ tests that pass.
 It is also a pytest plugin: `-p tests.support.leftovers`.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Generator

@@ -6,8 +6,6 @@ pytest --changed-since BASE     the tests that the changes since this commit can
 pytest --edited-since BASE      the tests that are new or changed since this commit
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from functools import cache
 from pathlib import Path

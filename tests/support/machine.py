@@ -10,8 +10,6 @@ The process and its children load a small library that changes the results of a 
 it is. Needs Linux and a C compiler; without them, the test is skipped.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

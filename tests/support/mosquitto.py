@@ -1,7 +1,5 @@
 """The real mosquitto (Debian): the reference for the behaviour of MQTT."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import shutil

@@ -1,7 +1,5 @@
 """NATS clients of a broker in this process, with a real connection and session."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

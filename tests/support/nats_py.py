@@ -1,7 +1,5 @@
 """What tests need in addition to nats-py: a barrier, and commands that are repeated while a cluster recovers."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The real nats-server (from its PyPI package): the reference for the behaviour of core NATS."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

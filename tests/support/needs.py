@@ -7,8 +7,6 @@ The source shows what a test needs: the names in the test and its fixtures, and 
 that starts a cluster in another way, such as a script, must have the mark `real_cluster` itself.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 from functools import cache

@@ -4,8 +4,6 @@ The first process runs no test. It gives each test process its next test, and re
 all tests with the mark `real_cluster`, because the leases of a cluster can expire while many others compete for the CPU.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys

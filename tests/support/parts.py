@@ -4,8 +4,6 @@ The modules of other parts are not imported, because their packages may be missi
 loads this plugin and the table into earlier releases, so both import no other module of the tests.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

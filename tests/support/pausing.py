@@ -1,7 +1,5 @@
 """A worker that reports through the protocol, for tests of paused tasks."""
 
-from __future__ import annotations
-
 import secrets
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ The operating system takes the ports of outgoing connections from its own range,
 run. So a port that is free now is still free when the server starts, also after a restart.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterator

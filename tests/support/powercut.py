@@ -20,8 +20,6 @@ before its call, and takes effect when it returns. A write may reach the disk fr
 from its write on.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import shutil

@@ -3,8 +3,6 @@
 This module never sleeps: every wait is a read or a `wait` with a deadline.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import os

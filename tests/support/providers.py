@@ -3,8 +3,6 @@
 Their host is `localhost`, and that of the console `127.0.0.1`. So the browser treats them as two sites.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The real RabbitMQ (Debian): the reference for the behaviour of AMQP."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

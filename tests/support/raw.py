@@ -11,8 +11,6 @@ A test must not wait to show that no frame comes. The server replies to a PING i
 come before the PONG does not come at all.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import socket

@@ -5,8 +5,6 @@ test waits for an event, or moves a test clock. Real time may pass only where mo
 harm: between two polls, as simulated work or latency, or until a limit of a real process expires.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """A receiver of webhooks and push notifications on the loopback interface."""
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import Iterator

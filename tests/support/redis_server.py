@@ -1,7 +1,5 @@
 """The real redis-server: the reference for Celery."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The one table of releases. Every test that needs an earlier release gets it from here."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 from typing import Final, NamedTuple

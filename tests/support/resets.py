@@ -1,7 +1,5 @@
 """Connections that end with a reset, as those of a killed process, or of a load balancer whose server is gone."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

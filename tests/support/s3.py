@@ -1,7 +1,5 @@
 """An S3 server for tests (moto). It accepts all credentials."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from http import HTTPStatus

@@ -3,8 +3,6 @@
 The cases of a function depend only on this function. The constants below set the size of the set.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable, Iterable
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Lets `make test` skip the import of modules whose tests it does not run. Each of its processes would import their libraries."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

@@ -9,8 +9,6 @@
 Tests normally use the fixtures of `tests/conftest.py` instead: `server`, `shared_server`, `start_server`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

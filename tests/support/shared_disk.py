@@ -1,7 +1,5 @@
 """A store in memory whose sizes behave like those of a data file on a disk with other programs."""
 
-from __future__ import annotations
-
 from broker_node.storage.interface import StoreStat
 from broker_node.storage.memory_store import MemoryStore
 

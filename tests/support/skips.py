@@ -1,7 +1,5 @@
 """The one list of tests that CI may skip. This plugin prints all other skips; with `--strict-skips`, they fail the run."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

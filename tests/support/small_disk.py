@@ -1,7 +1,5 @@
 """A directory on a separate, small file system."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager

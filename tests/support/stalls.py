@@ -9,8 +9,6 @@ The seed and the id of a test decide its stalls, so a test gets the same ones wh
 Threads that start together may exchange theirs.
 """
 
-from __future__ import annotations
-
 import shlex
 import sys
 import threading

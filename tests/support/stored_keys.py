@@ -1,7 +1,5 @@
 """The keys of a table, for tests that check that nothing stays in the store."""
 
-from __future__ import annotations
-
 from broker_node.storage.interface import Store, Table
 from broker_node.storage.layout import ExpiryKind, StepRow, unpack_expiry_key
 

@@ -1,7 +1,5 @@
 """Tenants for tests. With MQ9_TEST_TENANTS=shop,other, the conformance suite runs in one after the other, on the same brokers."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 from hashlib import sha256

@@ -4,8 +4,6 @@ Each line has both times in seconds, and the id of the test, separated by tabs. 
 fixtures, and the CPU time includes all servers and programs that the test process has started.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Generator

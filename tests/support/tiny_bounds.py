@@ -1,7 +1,5 @@
 """A pytest plugin: a run with tiny bounds (mq9/common/config/bounds.py) says how to repeat its failures."""
 
-from __future__ import annotations
-
 import os
 import shlex
 

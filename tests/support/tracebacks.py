@@ -1,7 +1,5 @@
 """Fails a test if one of its processes has logged a traceback."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Marks the tests in this folder: they check the source, and not what the product does."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

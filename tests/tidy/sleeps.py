@@ -4,8 +4,6 @@ A wait with a time limit is a sleep if nothing else can end it: it waits for an 
 a queue that no other code knows. Without a limit, such a wait stands for work that hangs.
 """
 
-from __future__ import annotations
-
 import ast
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The source files of the project, parsed once for all tests in tests/tidy."""
 
-from __future__ import annotations
-
 import ast
 import gc
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 A Python name that is only for other modules of mq9 gets an underscore, or is marked with `internal`.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from enum import Enum

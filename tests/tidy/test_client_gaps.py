@@ -4,8 +4,6 @@ The names come from the source, so no client is built. A name counts wherever a 
 can be a function elsewhere. Options and fields have common names, so they count only in their own type.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import fields
 from functools import cache

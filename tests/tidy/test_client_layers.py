@@ -1,7 +1,5 @@
 """The packages of the Python client keep their private attributes to themselves."""
 
-from __future__ import annotations
-
 import ast
 from collections import defaultdict
 

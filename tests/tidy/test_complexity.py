@@ -1,7 +1,5 @@
 """A limit for the decisions in one function. Ruff's C901 does not count `and`, `or` and conditional expressions."""
 
-from __future__ import annotations
-
 import ast
 
 from tests.tidy.sources import CODE, functions, python

@@ -1,7 +1,5 @@
 """A reader must know all files of an import cycle to understand one of them. So cycles must not grow."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

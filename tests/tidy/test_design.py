@@ -1,7 +1,5 @@
 """The design pages and sections that the source cites exist. test_manual.py checks the links between pages."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

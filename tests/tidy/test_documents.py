@@ -1,7 +1,5 @@
 """The documentation agrees with the code: generated tables, names of fields and commands, and paths."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Many features share the record of a task, so each of its fields names the file that owns it."""
 
-from __future__ import annotations
-
 import ast
 import re
 from itertools import pairwise

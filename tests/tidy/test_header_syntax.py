@@ -1,7 +1,5 @@
 """Only mq9/protocol knows the syntax of the mq9 headers. Other modules use the functions of mq9/protocol/headers.py."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 

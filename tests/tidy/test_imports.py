@@ -1,7 +1,5 @@
 """Imports go in one direction: from the server down to the shared definitions, never back. There are no exceptions."""
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections.abc import Iterator

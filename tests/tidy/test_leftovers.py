@@ -1,7 +1,5 @@
 """Open sockets of a failed test do not make another test fail: a pytest run with and without the plugin."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

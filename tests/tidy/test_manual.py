@@ -1,7 +1,5 @@
 """Each page is in its index, and links and install commands work, also those in the source."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

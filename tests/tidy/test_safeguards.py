@@ -1,7 +1,5 @@
 """Each row of docs/contributing/safeguards.md names its source, and two tests that exist."""
 
-from __future__ import annotations
-
 import re
 
 from tests.tidy.sources import ROOT

@@ -1,7 +1,5 @@
 """Limits for the size of files, functions and parameter lists, and other rules for the source."""
 
-from __future__ import annotations
-
 import ast
 import math
 import re

@@ -1,7 +1,5 @@
 """Each form of stored data has a feature level, which marks the data, so that earlier releases reject it."""
 
-from __future__ import annotations
-
 import struct
 from enum import IntEnum
 

@@ -1,7 +1,5 @@
 """Rules for the tests: no mocks, no patching, no sleeping, and a reason for each skipped test."""
 
-from __future__ import annotations
-
 import ast
 
 import pytest

@@ -1,7 +1,5 @@
 """Committed files describe only the project: they contain no machine paths, registry hosts or secrets."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 

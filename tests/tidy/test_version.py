@@ -1,7 +1,5 @@
 """All packages, the chart, the image and the examples have the version in mq9/__init__.py."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

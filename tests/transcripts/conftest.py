@@ -1,7 +1,5 @@
 """The fixture for the option --rewrite-transcripts."""
 
-from __future__ import annotations
-
 import pytest
 
 

@@ -14,8 +14,6 @@ keys must be equal, unless the expected object has the key "...". A string with 
 number ("msg_id":"<int>").
 """
 
-from __future__ import annotations
-
 import json
 import re
 import time

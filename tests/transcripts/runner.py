@@ -22,8 +22,6 @@ Transcripts do not sleep. To show that no message arrives, they use a PING and i
 they use a long poll: SEND with `mq9-delay` to a mailbox, then FETCH.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests of the transcript runner: the comparison, the parser and the writer."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

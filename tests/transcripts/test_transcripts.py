@@ -1,8 +1,6 @@
 """Runs every transcript against a broker, and those in core/ also against nats-server, so that the two cannot
 diverge."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Each test on the shared server removes its mailbox at the end, because these mailboxes are large."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 

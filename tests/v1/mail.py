@@ -1,7 +1,5 @@
 """Fills mailboxes with numbered messages, and reads them from subscriptions, over plain sockets."""
 
-from __future__ import annotations
-
 import socket
 from collections import Counter
 from collections.abc import Iterable, Iterator

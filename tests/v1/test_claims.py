@@ -1,7 +1,5 @@
 """Queue groups: which messages the broker claims for a member, and what happens when the member leaves."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterable
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The public directory of one broker: pages, slow subscribers, failed page requests, and unsubscribing."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

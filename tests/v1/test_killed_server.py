@@ -5,8 +5,6 @@ it, and stores the acknowledgement with the next commit (docs/design/protocols.m
 a write and its receipt, it repeats the messages of that write, and marks them. The tests report the numbers.
 """
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """UNSUB and drain during a replay that is much larger than all buffers between server and client."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

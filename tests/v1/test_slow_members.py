@@ -1,7 +1,5 @@
 """Members that stop reading keep the messages that were sent to them. Other members get the rest."""
 
-from __future__ import annotations
-
 import json
 import socket
 import struct

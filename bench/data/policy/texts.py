@@ -1,7 +1,5 @@
 """Reads the labelled texts about prompt injection. README.md describes the files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A seeded generator makes all values, so the repository contains nothing that loo
 with the detectors. README.md describes the data.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import random

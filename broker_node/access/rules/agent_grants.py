@@ -3,8 +3,6 @@
 They permit nothing in other mailboxes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from broker_node.access.rules.grants import Grant, parse_grant

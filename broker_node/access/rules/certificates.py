@@ -4,8 +4,6 @@ Their order is that of nats-server (`verify_and_map`): the e-mail addresses, the
 URIs, and the distinguished name (DN) of the subject.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Whether the membership in a group can take rights away. Then a user's groups must be known."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from broker_node.access.rules.policy import Policy

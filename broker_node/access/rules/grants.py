@@ -10,8 +10,6 @@ and `rate` are limits: a `may` line permits what is within all its limits, and a
 forbids what exceeds one of them.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator

@@ -13,8 +13,6 @@ because it contains only hashes and public names.
 thread.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

@@ -3,8 +3,6 @@
 All values are text, because users and permissions need nothing else. nats_users.py uses them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

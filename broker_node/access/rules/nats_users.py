@@ -4,8 +4,6 @@ There is a note for everything that an access document cannot express. If in dou
 less than before.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import chain
 from typing import Any, Final, NamedTuple

@@ -4,8 +4,6 @@ A public user key is the text `U...`: a prefix byte, 32 bytes of key and a CRC-1
 client proves that it has the private key: it signs the nonce that the server sent in INFO.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 from typing import Final

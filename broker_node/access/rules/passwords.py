@@ -17,8 +17,6 @@ with that user, for example behind a load balancer. Therefore:
   guesses.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import secrets

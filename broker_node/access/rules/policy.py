@@ -14,8 +14,6 @@ check jobs.> secret=reject
 trust acme did:web:acme.example
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

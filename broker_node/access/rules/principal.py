@@ -1,7 +1,5 @@
 """The client as access control sees it: what it sent, and who it is."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple

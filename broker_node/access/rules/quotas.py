@@ -5,8 +5,6 @@ limit  group:workers  connections=100
 limit  anyone         mailboxes=100
 """
 
-from __future__ import annotations
-
 import re
 from decimal import Decimal
 from math import inf

@@ -6,8 +6,6 @@ trust    acme   did:web:acme.example   from=group:payments,peer:east
 require  pay.>  signed by acme
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple

@@ -5,8 +5,6 @@ This module declares the commands. Most of them send one operation to the meta s
 they run, because `--help` does not need gRPC.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import sys

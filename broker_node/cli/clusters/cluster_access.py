@@ -4,8 +4,6 @@ It must work while a start is refused because of this file. The meta service of 
 then stopped too, so the file waits in the data directory for the next start.
 """
 
-from __future__ import annotations
-
 from broker_node.access.rules.policy import Policy
 from broker_node.cli.clusters.cluster_session import ClusterSession
 from broker_node.cluster.membership import copied_acl, server_data

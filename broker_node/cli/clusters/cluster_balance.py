@@ -1,7 +1,5 @@
 """`mq9 cluster rebalance`: asks the meta service to distribute the leaders, and waits for that."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Final

@@ -4,8 +4,6 @@ The meta service moves the slots, also after this command has ended. The command
 view after the other, and gives up with an explanation if an obstacle lasts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable

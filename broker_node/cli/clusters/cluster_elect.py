@@ -4,8 +4,6 @@ The replicas of a slot without a leader report how far their logs reach. Unless 
 broker, the one with the newest log is elected, because it loses the least.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

@@ -4,8 +4,6 @@ Each command sets the goal with one `MembersRequest`. The leader of the meta ser
 towards it, also without the command, which only asks for the progress.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Annotated, Final
 

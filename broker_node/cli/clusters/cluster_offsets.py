@@ -3,8 +3,6 @@
 The numbers need no broker. The names come from the monitoring pages of any running broker.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

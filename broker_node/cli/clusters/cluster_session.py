@@ -1,7 +1,5 @@
 """How commands reach the meta service: their options, and the execution of an operation."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

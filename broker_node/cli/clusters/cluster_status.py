@@ -8,8 +8,6 @@ meta service has ended, and counts as running otherwise.
 are made of the same fields as the JSON.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final

@@ -4,8 +4,6 @@ The present leader is asked to hand the shard over, so that leases continue and 
 If it cannot, the meta service imposes the change (docs/design/cluster.md#hand-over).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import anyio

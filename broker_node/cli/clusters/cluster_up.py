@@ -6,8 +6,6 @@ start, the cluster forgets drained brokers, adds meta nodes, and adopts the data
 that of its first broker.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping

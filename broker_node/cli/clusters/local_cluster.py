@@ -7,8 +7,6 @@ hand over its slots. On Linux, the kernel stops the processes if `mq9 cluster up
 `mq9 server --workers` runs its processes in the same way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

@@ -4,8 +4,6 @@ cluster.json lists a node before it is added, and until it has been removed. So 
 interruption, the next start runs every node that can be a member, and can finish the change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 

@@ -1,7 +1,5 @@
 """`mq9 peers`: the links to other clusters, and the messages that wait for them."""
 
-from __future__ import annotations
-
 import sys
 from typing import TYPE_CHECKING, Annotated, Any, Final
 

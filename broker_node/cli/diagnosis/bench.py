@@ -3,8 +3,6 @@
 The Python client limits the result, so the server may be faster.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -4,8 +4,6 @@ Each command measures values inside `_probe`, which prints one line, and exits w
 level: 0 ok, 1 warning, 2 critical, 3 unknown.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

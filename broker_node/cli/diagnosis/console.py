@@ -5,8 +5,6 @@ again, so with --json the link has the key itself. Unless --data-dir asks for it
 neither a code nor the key if the options or variables name another server.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from dataclasses import dataclass

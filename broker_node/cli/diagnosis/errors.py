@@ -1,7 +1,5 @@
 """`mq9 errors`: explains the error codes."""
 
-from __future__ import annotations
-
 import sys
 from typing import Annotated
 

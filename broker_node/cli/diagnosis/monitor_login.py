@@ -1,7 +1,5 @@
 """The login for monitoring pages, which hide their names without one if the broker has tenants."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Tells whether an address leads to a broker of a local data directory, or to another server."""
 
-from __future__ import annotations
-
 import json
 import os
 import urllib.request

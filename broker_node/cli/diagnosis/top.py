@@ -6,8 +6,6 @@ clients. If the broker has tenants, the pages have names only with a login (moni
 With the data directory, it asks for the names of mailboxes as the operator.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Sequence

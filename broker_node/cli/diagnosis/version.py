@@ -1,7 +1,5 @@
 """`mq9 version`: the installed version."""
 
-from __future__ import annotations
-
 import platform
 
 import click

@@ -4,8 +4,6 @@ The work is done in broker_node/maintenance. The functions import it themselves,
 must work without the packages of the server.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """`mq9 trim` returns the free pages of data files to the disk."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

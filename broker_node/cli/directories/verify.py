@@ -1,7 +1,5 @@
 """`mq9 verify` checks a data directory for corruption, and `mq9 repair` accepts a loss."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Annotated

@@ -5,8 +5,6 @@ of a user. A command reads the document, changes single lines, and writes it bac
 changed it meanwhile (`change_document`). Comments and the order of the other lines stay.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable
 from json import detect_encoding

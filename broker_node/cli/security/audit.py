@@ -5,8 +5,6 @@ events it sorts by time. The first round reads only partition 0, whose reply has
 partitions. Without --follow, a partition leaves the rounds after an empty page.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from typing import TYPE_CHECKING, Annotated, Any, Final

@@ -1,7 +1,5 @@
 """`mq9 context`: saves connection options under a name. `connection.py` applies them."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import click

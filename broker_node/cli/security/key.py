@@ -4,8 +4,6 @@ A key file has the private keys of one agent, one in each line, and the newest o
 with the extension .pub beside it has their public keys, for the agents files of other agents.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final

@@ -5,8 +5,6 @@ an *envelope*, which needs two keys. Its label names the key of the recipient. T
 is named inside, so the scan sees it only if the user is the recipient.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress

@@ -5,8 +5,6 @@ same *identity*, such as `check orders.>`. `test` and `try` apply a `check` line
 (`policy_trial.py`), so they send no payload to the broker.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections import Counter

@@ -4,8 +4,6 @@ An argument FILE is a table with texts and their topics, which `labelled_request
 TOPIC=FILE, each line of the file is an example of this topic.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 It moves no consumer group, and marks no result as read.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import AsyncIterator
 from typing import Any, Final, Literal

@@ -5,11 +5,9 @@ then its topics, and then the score for prompt injection. The last two need the 
 asks no guard.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from broker_node.policy.checks import (
     INJECTION,
@@ -29,8 +27,6 @@ if TYPE_CHECKING:
     from broker_node.access.injection import InjectionModel
     from broker_node.access.topics import TopicModel
     from broker_node.registry.multilingual import LocalModel
-
-T = TypeVar("T")
 
 
 class Item(NamedTuple):
@@ -173,7 +169,7 @@ class Trial:
         return InjectionModel(self._model)
 
 
-def _run_to_end(steps: Generator[None, None, T]) -> T:
+def _run_to_end[T](steps: Generator[None, None, T]) -> T:
     """Run all steps, and return their result."""
     while True:
         try:

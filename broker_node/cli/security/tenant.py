@@ -8,8 +8,6 @@ and deletes the remaining lines last. So the same command continues after an int
 brokers know which data a tenant has: see docs/design/access.md#tenants.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from dataclasses import dataclass, field, replace

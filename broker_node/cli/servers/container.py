@@ -5,8 +5,6 @@ It adds the data directory (container_volumes.py) and the generated token (conta
 the same rules.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import sys

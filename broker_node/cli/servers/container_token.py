@@ -3,8 +3,6 @@
 It is a file in the data directory.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Mapping, Sequence

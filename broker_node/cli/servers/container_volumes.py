@@ -5,8 +5,6 @@ necessary a volume without a name. Therefore a mount at /data shows what the use
 at /var/lib/mq9 does not.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

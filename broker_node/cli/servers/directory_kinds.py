@@ -16,8 +16,6 @@ it, each start continues.
 See docs/design/deployment.md#growth.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

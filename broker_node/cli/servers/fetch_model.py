@@ -6,8 +6,6 @@ It does nothing if these flags, the environment or the settings file select no s
 or stalled download is only a warning, because the broker also works with keywords.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

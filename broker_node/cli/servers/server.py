@@ -3,8 +3,6 @@
 Each setting of the server is an option.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

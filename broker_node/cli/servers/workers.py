@@ -10,8 +10,6 @@ removed. The directory of a single broker becomes that of the first worker, so t
 case.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -19,8 +19,6 @@ Then the broker that receives the command does not know the agent. It sends FIND
 forwards the command to the leader of the agent's slot.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

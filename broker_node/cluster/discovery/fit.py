@@ -4,8 +4,6 @@ There is no partial answer, because the best agent can be in any slot. The query
 missing slots until the replies cover all of them, or fails at its deadline.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 from zlib import crc32
 

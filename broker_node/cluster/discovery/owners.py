@@ -6,8 +6,6 @@ several such lookups, so those of one iteration of the event loop share one OWNE
 broker.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

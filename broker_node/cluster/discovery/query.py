@@ -5,8 +5,6 @@ slots that it covers. The query asks the current leaders of the other slots unti
 then marks the result as partial. `PageLoader` fetches the agents of the page (SHOW).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final

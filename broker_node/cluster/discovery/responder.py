@@ -2,8 +2,6 @@
 broker_node/registry/shard.py.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache, partial

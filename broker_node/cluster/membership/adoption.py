@@ -5,8 +5,6 @@ transaction. Until then, `mq9 server` can use it. A broker whose data the cluste
 not start. See docs/design/deployment.md#growth.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shutil

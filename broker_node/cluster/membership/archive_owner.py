@@ -7,8 +7,6 @@ With another URL, the copy reads the original's objects, but deletes only its ow
 See docs/design/storage.md#archive.
 """
 
-from __future__ import annotations
-
 import logging
 import shlex
 from pathlib import Path

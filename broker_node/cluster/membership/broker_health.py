@@ -4,8 +4,6 @@ The meta leader judges (meta_service/health.py), and its replies to heartbeats h
 The leaders of shards read them in the session. See docs/design/replication.md#slow-brokers.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

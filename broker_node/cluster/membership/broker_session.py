@@ -17,8 +17,6 @@ broker knows. If the whole service lacks that change, the broker registers again
 its own view to the service (view_check.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

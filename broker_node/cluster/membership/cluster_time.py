@@ -7,8 +7,6 @@ its machine shows. Small differences are corrected in steps, and large ones at o
 An older meta node sends no time. The broker then continues the time that it has.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

@@ -5,8 +5,6 @@ newest log has every change that was acknowledged, as in an election (meta_servi
 See docs/design/deployment.md#growth.
 """
 
-from __future__ import annotations
-
 import secrets
 import shutil
 from collections.abc import Iterator, Sequence

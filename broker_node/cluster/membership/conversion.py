@@ -14,8 +14,6 @@ without entries, so that a replica gets all rows. One transaction contains every
 or on a full disk, the data is still that of a single broker.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 from collections.abc import Iterable, Iterator

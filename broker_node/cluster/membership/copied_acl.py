@@ -5,8 +5,6 @@ data directory therefore has a digest of the file as the cluster got it. Without
 disk, the present file counts as copied. See docs/design/deployment.md#protected-data.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import shlex

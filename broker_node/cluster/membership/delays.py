@@ -4,8 +4,6 @@ The reasons go to the meta service. The times decide when the broker stops waiti
 See docs/design/cluster.md#hand-over.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final

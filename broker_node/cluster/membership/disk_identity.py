@@ -1,7 +1,5 @@
 """The ids in the data directory of a broker: its own, and that of the cluster it belongs to."""
 
-from __future__ import annotations
-
 import secrets
 from typing import Final
 

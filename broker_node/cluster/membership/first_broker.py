@@ -10,8 +10,6 @@ them to be empty. So this broker lowers the replication factor to 1, and registe
 moves add the other replicas. See docs/design/deployment.md#growth.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import secrets

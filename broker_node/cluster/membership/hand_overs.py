@@ -11,8 +11,6 @@ Requests for the shard wait from step 3 until its leader has opened it. So these
 short, and this broker closes only few shards at a time. See docs/design/cluster.md#hand-over.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

@@ -9,8 +9,6 @@ while the event loop hangs, so that other brokers take over the slots. An event 
 gets more time (BUSY_S_MAX) than one that waits for a disk or a lock (BLOCKED_S_MAX).
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

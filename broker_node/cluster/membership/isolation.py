@@ -21,8 +21,6 @@ It stops being isolated when its lease is valid and it is linked again.
 See docs/design/cluster.md#isolation.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

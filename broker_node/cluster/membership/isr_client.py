@@ -1,7 +1,5 @@
 """Sends changes of in-sync sets to the meta service. Simultaneous changes share one request."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

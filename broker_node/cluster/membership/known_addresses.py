@@ -1,7 +1,5 @@
 """The addresses that a broker remembers: of the meta nodes, and of the other brokers."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 

@@ -20,8 +20,6 @@ has run out, the lease does not *hold*, but it still *lasts*: requests wait, and
 open. The other brokers can renew the lease in place of the meta service (replication/promises.py).
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable

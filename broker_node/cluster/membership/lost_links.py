@@ -5,8 +5,6 @@ entries and subscriptions travel only on the link of their sender. meta_service/
 reports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from typing import Final, Protocol

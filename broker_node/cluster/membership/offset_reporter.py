@@ -10,8 +10,6 @@ report names the present epochs of its slots, and not those in which the floors 
 See docs/design/meta-service.md#offsets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable, Mapping

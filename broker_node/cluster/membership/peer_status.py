@@ -7,8 +7,6 @@ A broker sends its status when a link opens and when the status changes. Message
 their order. So a broker that receives a status has also received everything that was sent before.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable

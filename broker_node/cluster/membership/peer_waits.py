@@ -10,8 +10,6 @@ and they would go round in a circle. So the CPU use of either broker excuses a p
 This module decides nothing. Heartbeats carry the waits to meta_service/health.py.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

@@ -5,8 +5,6 @@ heartbeats that it awaits a plan, and asks for it only when a reply does not say
 An older meta node never says so, and is polled. See docs/design/cluster.md#hand-over.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A single server has its ACL in a file that only a setting names. So the data dir
 this file (mq9/common/files/access_notes.py). A cluster stores its ACL itself: see copied_acl.py.
 """
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

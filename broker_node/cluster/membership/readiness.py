@@ -7,8 +7,6 @@ and not on those of the others.
 See docs/design/deployment.md#readiness.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -6,8 +6,6 @@ Any such event ends the rest before the next tick, so no failure is noticed late
 See docs/design/cluster.md#idle-clusters.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 QUIET_TICKS_MIN: Final = 30  # before the rest begins; the retries after a change take fewer

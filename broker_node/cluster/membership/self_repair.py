@@ -5,8 +5,6 @@ older state or an empty disk, and replication gives it the rest. Otherwise it do
 single server.
 """
 
-from __future__ import annotations
-
 import logging
 import shutil
 from collections.abc import Callable

@@ -7,8 +7,6 @@ mq9/common/files/access_notes.py lists the files about its ACL.
 See first_broker.py and docs/design/deployment.md#growth.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shlex

@@ -3,8 +3,6 @@
 The requests for these slots get this cause, instead of a timeout.
 """
 
-from __future__ import annotations
-
 from broker_node.cluster.membership.readiness import SessionView
 from meta_service.api.summary import shortage
 from meta_service.api.v1 import meta_pb2 as meta

@@ -4,8 +4,6 @@ All rows belong to one slot, except the rows of idempotency ids that the slots o
 These are divided among their slots. See docs/design/cluster.md#shards.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator

@@ -5,8 +5,6 @@ service has learned it, the broker does not register, and changes nothing.
 See docs/design/meta-service.md#restores.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from typing import Final, NoReturn

@@ -3,8 +3,6 @@
 See docs/design/cluster.md#stateless-brokers.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from broker_node.storage.memory_store import MemoryStore

@@ -11,8 +11,6 @@ While a link is congested, changes wait in `InterestPeer.pending_updates`, one f
 Messages do not wait, but are dropped, because core NATS delivers at most once.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

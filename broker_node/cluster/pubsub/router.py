@@ -5,8 +5,6 @@ broker on which a message is published decides, for the whole cluster, where eac
 it: from a local member if there is one, and otherwise on one other broker.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ that were pushed, and the other broker reports how many of them the socket of th
 accepted. routed_subscriptions.py contains an example.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

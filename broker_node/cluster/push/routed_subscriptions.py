@@ -26,8 +26,6 @@ This is an example, with the count of the leader in `Pushed.offset`:
     -> RemoteSub(closed=True, flushed=300)    another member of the group gets message 8
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field

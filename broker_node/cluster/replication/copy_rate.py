@@ -1,7 +1,5 @@
 """Limits the bytes that all leaders of a broker send in snapshots (`copy_bytes_per_s`)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 # Later parts may use this much unused time, because waiting parts are sent only at ticks.

@@ -20,8 +20,6 @@ tests/cluster/scenarios shows, as text that the tests run, how a follower undoes
 it has.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -10,8 +10,6 @@ NO_ROOM       If enough replicas of the shard have space, the broker leaves the 
 See docs/design/replication.md#full-disks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from broker_node.storage.interface import StoreStat

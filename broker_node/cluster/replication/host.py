@@ -1,7 +1,5 @@
 """What the replication of a shard needs of its broker. The replicator and tests implement it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Protocol
 

@@ -33,8 +33,6 @@ each entry, but stays out of the set while the other members work. tests/cluster
 text that the tests run, what brokers send to each other when a replica returns.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import deque

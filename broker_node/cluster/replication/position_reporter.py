@@ -13,8 +13,6 @@ A report for an election is answered at once, and the next report waits for that
 service keeps the one that arrives last, which must not be the retry of an older one.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from functools import partial

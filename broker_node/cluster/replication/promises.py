@@ -10,8 +10,6 @@ So a promise ends later for its giver than for its receiver.
 See docs/design/replication.md#promises.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final

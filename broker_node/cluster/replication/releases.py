@@ -5,8 +5,6 @@ and the broker asks again.
 See docs/design/replication.md#deleting-data.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What the leader of a shard knows of another replica. leader.py explains the states."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from enum import Enum, auto

@@ -18,8 +18,6 @@ chooses new leaders for all of them.
 A shard has the number of its first slot, and `meta.Slot` is the state of a shard in the view.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import deque

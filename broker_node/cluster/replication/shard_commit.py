@@ -8,8 +8,6 @@ While the leader is busy (`Leader.is_busy`), the changes are *held*: they skip t
 broker until the earlier entries are committed, and then form one entry instead of several.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Final

@@ -24,8 +24,6 @@ The rows of the log belong to the first slot of the shard. If the shard has more
 SLOT row has their number.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence

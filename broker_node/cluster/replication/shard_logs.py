@@ -5,8 +5,6 @@ the broker has. Its offset is above those of the old logs, so their entries can 
 small steps. See docs/design/cluster.md#shards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -10,8 +10,6 @@ digest, and its rows follow only if they differ. So any leader can continue a co
 row costs one part (docs/design/replication.md#snapshots).
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from contextlib import suppress

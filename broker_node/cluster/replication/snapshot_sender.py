@@ -4,8 +4,6 @@ snapshot.py reads the parts. Only one part at a time is on its way to a replica.
 read a part raise DATA_DAMAGED.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from typing import TYPE_CHECKING, Final

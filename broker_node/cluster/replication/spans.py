@@ -4,8 +4,6 @@ A span is a range in the order of (table, key): from `start` in `first_table` up
 `last_table`. Each part of a snapshot replaces one span.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import sha256
 

@@ -9,8 +9,6 @@ From the third step on, the meta service can apply the request at any time. So t
 grow until it has refused the request, or until the view has a newer version of one of the shards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ A view is staged before everything that the broker does because of it. So the ro
 never newer than the stored view. See docs/design/meta-service.md#restores.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

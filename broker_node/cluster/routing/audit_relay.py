@@ -4,8 +4,6 @@ One request is in flight at a time, so the events keep their order. They stay in
 they are durable there.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable

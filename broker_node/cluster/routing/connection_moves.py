@@ -13,8 +13,6 @@ during which the client sent nothing. After DEPARTURE_S_MAX, the broker gives up
 docs/design/cluster.md#connection-moves has the reasons.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable

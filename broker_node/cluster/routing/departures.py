@@ -8,8 +8,6 @@ A link keeps its order, so after all replies no message is on its way to the cli
 connection can end. connection_moves.py decides what follows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 

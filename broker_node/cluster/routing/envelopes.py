@@ -9,8 +9,6 @@ The order of the fields is the format. A newer release can send longer rows, bec
 ignores fields that it does not know. So append new fields, with a default.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import repeat
 from typing import Final

@@ -35,8 +35,6 @@ would overtake them. A handshake prevents this:
 4. All returned requests are then pending, ahead of newer ones, and this broker may send them.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Container
 from dataclasses import dataclass, field

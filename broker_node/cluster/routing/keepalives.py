@@ -4,8 +4,6 @@ The agents of one client can be in any slots. So each leader gets the whole batc
 instances that it leads, and replies with their number for each KEEPALIVE. The client gets the sum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

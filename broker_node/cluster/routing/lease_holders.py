@@ -9,8 +9,6 @@ From then on, a lease is like one that this leader has begun. See
 docs/design/cluster.md#leases-after-a-change-of-leader.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ broker from answering pings and renewing its lease. So rows are processed at onc
 have used SLICE_S. The others wait for later iterations.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple

@@ -5,8 +5,6 @@ new rows that it receives, in case their sender has not reached all brokers. Bro
 level 12 ignore the notice, and get the rows over their next link.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from functools import partial

@@ -15,8 +15,6 @@ and the links to other brokers.
     quota_reports.py                 exchanges the use of quotas
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 

@@ -4,8 +4,6 @@ Each slot has its own limits, in bytes and in places. Accounts share the places
 (mq9/common/base/shares.py).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Container
 

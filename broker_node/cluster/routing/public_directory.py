@@ -8,8 +8,6 @@ A list without the mailboxes of some slot would be wrong without any sign of it.
 is rejected, and the client can retry.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Generator
 from copy import copy

@@ -4,8 +4,6 @@ The first notice on a link carries all reports of its sender, and later ones onl
 Received reports go to mailbox/quota_use.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 

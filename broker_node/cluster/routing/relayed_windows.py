@@ -16,8 +16,6 @@ would return them all again. All FETCH requests that have waited for a leader sh
 A window is ended by emptying `reply_to` of its request, which is then never forwarded again.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -11,8 +11,6 @@ several SENDs (`_store_burst`), and the usual outcome of a window's message (`_a
 Whatever a shortcut cannot handle takes the full path, in its original order.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial

@@ -3,8 +3,6 @@
 This saves a request object for each message. Only a SEND that meets a problem becomes a request.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Final

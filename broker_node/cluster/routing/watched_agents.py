@@ -1,7 +1,5 @@
 """AGENT.WATCH in a cluster: leaders announce changed agents, and read them on request."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """The certificates that this broker uses for other brokers and the meta service."""
 
-from __future__ import annotations
-
 from mq9.common.config.settings import Settings
 from mq9.common.net.certificates import ClusterTls, Files, Renewed, cluster_tls
 

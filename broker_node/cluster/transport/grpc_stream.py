@@ -13,8 +13,6 @@ as long for them. So the flow control is this module's job too:
 - Input: when the other end has used half of _WINDOW_BYTES, both of its windows are refilled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -13,8 +13,6 @@ sequence of its fields, each after its tag and its length. So the link joins ser
 two joined batches are a valid batch too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict, deque
 from dataclasses import dataclass

@@ -11,8 +11,6 @@ registered it.
 A link belongs to one session of each of its brokers. It closes when either of them registers again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -1,7 +1,5 @@
 """Tasks that must continue after a false cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine

@@ -3,8 +3,6 @@
 This command is not in the published protocol.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """ACCESS.GET: read the access document. This command is not in the published protocol."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """ACCESS.SET: replace the access document. This command is not in the published protocol."""
 
-from __future__ import annotations
-
 import hashlib
 from functools import partial
 

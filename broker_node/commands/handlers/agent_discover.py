@@ -1,7 +1,5 @@
 """AGENT.DISCOVER: find agents, with the best match first, or without a text the newest first."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from broker_node.commands.request import Request

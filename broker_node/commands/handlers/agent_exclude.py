@@ -1,7 +1,5 @@
 """AGENT.EXCLUDE: take an agent out of routing or revoke it, until another request undoes this."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -5,8 +5,6 @@ for the keys of a signer. If a stopped agent of another owner holds the name, th
 first, provided that its mailbox is gone.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """AGENT.REPORT: the heartbeat of an agent, with its state."""
 
-from __future__ import annotations
-
 from broker_node.commands.cards import check_addresses, screened
 from broker_node.commands.registrants import lease_fields, record_if_named, registrant_of
 from broker_node.commands.request import Request

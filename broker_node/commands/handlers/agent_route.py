@@ -3,8 +3,6 @@
 With mq9-route-id, the choice is stored, and later requests with this id get the same agent.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from functools import partial
 

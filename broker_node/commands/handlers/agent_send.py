@@ -5,8 +5,6 @@ of the client. Another agent gets it only if the first one has certainly not sto
 work never runs twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial

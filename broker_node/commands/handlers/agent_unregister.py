@@ -1,7 +1,5 @@
 """AGENT.UNREGISTER: remove an agent."""
 
-from __future__ import annotations
-
 from broker_node.commands.registrants import record_if_named, registrant_of
 from broker_node.commands.request import Request
 

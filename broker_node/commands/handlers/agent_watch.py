@@ -1,7 +1,5 @@
 """AGENT.WATCH: list all agents that the client may find, and then their changes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

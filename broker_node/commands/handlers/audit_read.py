@@ -1,7 +1,5 @@
 """AUDIT.READ.{partition}: read the audit log. This command is not in the published protocol."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -3,8 +3,6 @@
 This command is not in the published protocol.
 """
 
-from __future__ import annotations
-
 from broker_node.commands.request import Request
 from mq9.errors import error
 from mq9.protocol.requests import decode, group_decoder

@@ -6,8 +6,6 @@ messages. And an agent's registration *reserves* an address for the owner of tha
 (agent_mailboxes.py).
 """
 
-from __future__ import annotations
-
 import hmac
 from functools import partial
 from typing import Any

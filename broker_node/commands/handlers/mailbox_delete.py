@@ -1,7 +1,5 @@
 """MAILBOX.DELETE.{address}.{msg_id}: the DELETE of the v1 dialect."""
 
-from __future__ import annotations
-
 from broker_node.commands.handlers.msg_delete import delete
 from broker_node.commands.request import Request
 from mq9.errors import Mq9Error, NotFound

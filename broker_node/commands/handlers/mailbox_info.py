@@ -4,8 +4,6 @@ With a grant, operators find the address of a mailbox from the id that the monit
 MAILBOX.INFO.$mailboxes.{id}. This command is not in the published protocol.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

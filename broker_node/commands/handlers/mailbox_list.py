@@ -1,7 +1,5 @@
 """MAILBOX.LIST.{address}: list the messages of a mailbox without payloads, in the v1 dialect."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

@@ -4,8 +4,6 @@ A private address is a secret, so only an operator gets it, with `all`. A tenant
 its own mailboxes. This command is not in the published protocol.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 from typing import Any, Final

@@ -4,8 +4,6 @@ Without access control, an address is the only protection of a mailbox, so a pat
 public ones. This command is not in the published protocol.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

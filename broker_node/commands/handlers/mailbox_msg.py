@@ -1,7 +1,5 @@
 """MAILBOX.MSG.{address}.{priority}: the SEND of the v1 dialect. The priority is optional."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from broker_node.commands.gate import authorize_message

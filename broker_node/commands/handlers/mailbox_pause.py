@@ -1,7 +1,5 @@
 """MAILBOX.PAUSE.{address}: deliver nothing, but keep accepting messages and tasks."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

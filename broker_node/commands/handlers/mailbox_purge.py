@@ -5,8 +5,6 @@ the mailbox cannot name them. This command walks the rows of one kind instead, a
 item. It is not in the published protocol.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@ that the monitoring shows: MAILBOX.REMOVE.$mailboxes.{id}. This command is not i
 protocol.
 """
 
-from __future__ import annotations
-
 from broker_node.access.rules.principal import Principal
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox

@@ -1,7 +1,5 @@
 """MAILBOX.RESUME.{address}: end the pause of a mailbox's deliveries."""
 
-from __future__ import annotations
-
 from broker_node.commands.handlers.mailbox_pause import store_pause
 from broker_node.commands.request import Request
 from mq9.protocol.replies import success

@@ -3,8 +3,6 @@
 This command is not in the published protocol.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -1,7 +1,5 @@
 """MAILBOX.WATCH: list all public mailboxes, and then those that are created or removed."""
 
-from __future__ import annotations
-
 from broker_node.base.change_log import Change
 from broker_node.commands.request import Request
 from broker_node.commands.watches import OnPage, OnStates, Watches

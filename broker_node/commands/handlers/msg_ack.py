@@ -1,7 +1,5 @@
 """MSG.ACK.{address}: a group acknowledges messages, or returns them for redelivery."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

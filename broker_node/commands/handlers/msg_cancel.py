@@ -1,7 +1,5 @@
 """MSG.CANCEL.{address}.{delay_id}: remove a delayed message before it is due."""
 
-from __future__ import annotations
-
 from broker_node.commands.delays import delay_id_in
 from broker_node.commands.request import Request
 from mq9.common.config.features import DELAY_IDS

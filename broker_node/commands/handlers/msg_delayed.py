@@ -1,7 +1,5 @@
 """MSG.DELAYED.{address}: list the delayed messages of a mailbox, ordered by their due times."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """MSG.DELETE.{address}.{msg_id}: delete one message for all readers."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final, NamedTuple
 

@@ -7,8 +7,6 @@ payload is its result.
 Most plain acknowledgements do not come here, but take the shortcut `acknowledge` in windows.py.
 """
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """MSG.FETCH.{address}: get the next messages for a consumer group, or read without a group."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from broker_node.base.callbacks import ignore_result

@@ -1,7 +1,5 @@
 """MSG.MOVE.{address}.{delay_id}: change the time at which a delayed message is due."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from broker_node.commands.delays import delay_id_in, parse_move

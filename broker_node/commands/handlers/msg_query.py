@@ -1,7 +1,5 @@
 """MSG.QUERY.{address}: read messages without a lease and without changing a group."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 from broker_node.base.scans import Scan

@@ -5,8 +5,6 @@ consecutive messages without options, which they store without a `Request` for e
 also takes the options with `Trait.BURST`. `_store_as_burst` gives a single one the same shortcut.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial

@@ -3,8 +3,6 @@
 Its id is the permission, so the client needs no grant and no owner token.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """OBJECT.PUT.{address}: store one part of a file that a message or a result will refer to."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.commands.references import is_object_id

@@ -8,8 +8,6 @@ The answer for a descendant is a direct request and not a note, because the pers
 the default of the question came first.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import re

@@ -14,8 +14,6 @@ an open task keeps changing, and its reason to wait changes without a trace. So 
 its tasks, and a request with `tasks` changes only those, in the given order (`_change_seen`).
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Generator
 from itertools import islice

@@ -1,7 +1,5 @@
 """TASK.CANCEL.{address}.{task}: end a task whose caller no longer needs the result."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -7,8 +7,6 @@ default: if the task has recorded work, the request must say which steps stay.
 This is no field of TASK.RETRY, because an earlier broker would ignore it and run the old input.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

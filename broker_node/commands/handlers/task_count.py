@@ -1,7 +1,5 @@
 """TASK.COUNT.{address}: count the tasks that match a filter, by state and by error."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

@@ -5,8 +5,6 @@ a caller may resume its task, but must not choose which work is repeated. For th
 command also waives the clean-up of an ended task.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

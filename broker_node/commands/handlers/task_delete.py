@@ -1,7 +1,5 @@
 """TASK.DELETE.{address}.{task}: remove an ended task with its messages, subtasks and copies."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from broker_node.base.callbacks import Done

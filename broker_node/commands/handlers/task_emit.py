@@ -4,8 +4,6 @@ The parts stay in the leader's memory, so the reply needs no commit. They are nu
 repeated request adds only those that are new (docs/design/tasks.md#live-output).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -6,8 +6,6 @@ after the other, with the rights of its client, until the reply is full.
 With `answerable`, every user can search, but only the mailboxes to which it may send.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final

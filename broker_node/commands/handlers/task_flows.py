@@ -1,7 +1,5 @@
 """TASK.FLOWS: show operators who has given tasks to which mailbox, and how the tasks have ended."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

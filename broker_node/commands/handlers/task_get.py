@@ -5,8 +5,6 @@ so that no crash undoes what a client has seen. Most fields are optional, and co
 the body asks for them. With a fencing token, a worker also gets what it needs for a replay.
 """
 
-from __future__ import annotations
-
 from copy import copy
 from functools import partial
 from typing import Any, Final

@@ -4,8 +4,6 @@ A task that belongs to a conversation is one of its *turns*. The worker has no g
 session that stores the conversation, and uses the rights of the task's caller instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final, Literal

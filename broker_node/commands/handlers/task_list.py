@@ -1,7 +1,5 @@
 """TASK.LIST.{address}: list the tasks of a mailbox, with the latest change first."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import codecs

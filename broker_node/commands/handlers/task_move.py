@@ -1,7 +1,5 @@
 """TASK.MOVE.{address}.{task}: change the time at which a delayed task is due."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from broker_node.commands.delays import parse_move

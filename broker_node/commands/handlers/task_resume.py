@@ -1,7 +1,5 @@
 """TASK.RESUME.{address}.{task}: let all worker versions try a paused task again."""
 
-from __future__ import annotations
-
 from broker_node.commands.actors import actor_of, check_unchanged, generation_in
 from broker_node.commands.request import Request
 from broker_node.commands.task_names import task_in

@@ -6,8 +6,6 @@ For a task that a guard has quarantined, the request is its release (tasks/revie
 TASK.CORRECT, TASK.DECIDE and TASK.BULK use the functions of this module too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from functools import partial
 from typing import Annotated, Final, NamedTuple

@@ -1,7 +1,5 @@
 """TASK.SIGNAL.{address}.{task}: send a named value to a task that has not ended."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Final

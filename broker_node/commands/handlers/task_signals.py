@@ -1,7 +1,5 @@
 """TASK.SIGNALS.{address}.{task}: read one page of a task's signals, or wait for the next one."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -1,7 +1,5 @@
 """TASK.STEPS.{address}.{task}: read one page of the steps of a task."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

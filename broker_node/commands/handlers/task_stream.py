@@ -5,8 +5,6 @@ leader. The parts that a reader has become void if a new attempt begins, if the 
 them, or if the task moves. The reply then starts with a RESTART item, and reads from the beginning.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from functools import partial

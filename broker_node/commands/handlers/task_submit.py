@@ -8,8 +8,6 @@ One commit in the parent's mailbox checks the fencing token, stores the node, an
 child's message as a transfer (docs/design/tasks.md#subtasks).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import Final

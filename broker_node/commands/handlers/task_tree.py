@@ -4,8 +4,6 @@ The task keeps a copy of the state of each descendant, its *node*. So the tree i
 mailbox, and with one grant (docs/design/tasks.md#subtasks).
 """
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from typing import Final

@@ -5,8 +5,6 @@ the task. This module validates the body, builds a `TaskUpdate`, and applies the
 The update then commits together with the messages in `sends`.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -1,7 +1,5 @@
 """TASK.USAGE.{address}.{task}: claim model calls, and get the usage of a task and its ancestors."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """TASKGROUP.CANCEL.{address}.{group}: cancel all tasks of a group that have not ended."""
 
-from __future__ import annotations
-
 from broker_node.commands.content import screen_reason
 from broker_node.commands.request import Request, id_in
 from mq9.common.config.features import TASK_GROUPS

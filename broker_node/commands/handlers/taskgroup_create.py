@@ -4,8 +4,6 @@ A repeated request finds the same group by its idempotency id. The broker has no
 yet, so the client sends a digest, by which a reused id is refused before any task is sent.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -7,8 +7,6 @@ The list of ends only grows, so that positions stay valid. If a task runs again,
 is void, and is left out of the reply (docs/design/tasks.md#task-groups).
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final, NamedTuple
 

@@ -3,8 +3,6 @@
 This command is not in the published protocol.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from itertools import chain

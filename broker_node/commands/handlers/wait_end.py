@@ -3,8 +3,6 @@
 The payload is the reply subject of that request.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from broker_node.commands.request import Request

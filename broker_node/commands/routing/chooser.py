@@ -14,8 +14,6 @@ stored nothing, and another agent can be chosen only when the last holder has wi
 docs/design/routing.md#selection has all rules.
 """
 
-from __future__ import annotations
-
 import random
 import secrets
 import shlex

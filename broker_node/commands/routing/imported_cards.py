@@ -14,8 +14,6 @@ While it is connected, its card gets the requests that no other agent fits. Only
 has this fact, so after a failover it counts from the next FETCH.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 from typing import Final

@@ -4,8 +4,6 @@ A request reads the backlogs before it sends its message. Without these counts, 
 burst would read the same backlogs, and choose the same agent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ This runs on the leader of the request's mailbox, after the gate. The gate could
 item without an address, so `addressed` checks it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ If the judge is down, the score decides. If it is only busy, the request gets a 
 and its retry finds the verdict. access/referees.py tells the two apart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol

@@ -1,7 +1,5 @@
 """The requests that a routing broker sends to the leaders of mailboxes and of pins."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

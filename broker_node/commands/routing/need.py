@@ -1,7 +1,5 @@
 """Parses what a request says about the agent that it needs."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, NamedTuple
 
 import msgspec

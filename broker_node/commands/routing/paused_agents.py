@@ -4,8 +4,6 @@ Only the leader of a mailbox knows its pause. For routing, a paused agent counts
 its workers are stopped and the registry reports it as offline. DISCOVER shows the pause on request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final

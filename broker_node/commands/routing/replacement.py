@@ -8,8 +8,6 @@ So a client without the rights registers nothing, and requests always have a rec
 exclusion fails, the client's retry repeats it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Searches the registry for a partition that routes a task again, with its author's grants."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

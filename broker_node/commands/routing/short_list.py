@@ -4,8 +4,6 @@ The judge can only select from this list, which has the agents that the caller m
 whatever a card or a request tells it, no other agent gets the request.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from broker_node.access.referees import Answer

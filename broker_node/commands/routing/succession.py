@@ -5,8 +5,6 @@ requests. They pass only to a successor, which the operator has named, the judge
 cards show. docs/design/routing.md#successors has the rules, which are frozen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

@@ -5,8 +5,6 @@ lost, the next attempt begins with the input again, and gives the same questions
 The snapshot of the task has what it needs for this.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 

@@ -3,8 +3,6 @@
 Each protocol is an extension of its own, in a folder of this one.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.core import Broker, Client, Extension

@@ -6,8 +6,6 @@ A call is a task. The protocol's subclass of `Caller` uses `find` and `submit`, 
 The offer is a tag, because every client can set one, and the registry indexes it.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode
 from typing import Final
 

@@ -5,15 +5,13 @@ no asyncio, and await only the methods of this file, which continue in a later i
 event loop.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import secrets
 from collections import deque
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -41,7 +39,6 @@ from mq9.protocol.headers import with_lines
 
 log = logging.getLogger("mq9.agents")
 
-T = TypeVar("T")
 Json = dict[str, Any]
 Steps = Coroutine[Any, None, None]
 
@@ -52,7 +49,7 @@ _TRIES_MAX: Final = 30  # one each second: longer than the election of a leader
 _ids: Final = itertools.count(1 << 46)
 
 
-class CoroutineQueue(Generic[T]):
+class CoroutineQueue[T]:
     """A queue on which at most one coroutine waits.
 
     A `put` is remembered until the next `get`. A `wake` is lost if nobody waits.

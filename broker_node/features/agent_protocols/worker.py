@@ -5,8 +5,6 @@ whether the agent is online. Meanwhile `_fetch` takes one message at a time. Eac
 attempt (attempt.py), or is the answer for which an attempt waits.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from contextlib import suppress
 from typing import Final

@@ -7,8 +7,6 @@ The broker removes its own name before the gate, so `orders.in@us` is `orders.in
 a name.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -4,8 +4,6 @@ Clients ask before they send, and sending must work without a link. So the broke
 peers' replies, and uses them while a peer is silent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final

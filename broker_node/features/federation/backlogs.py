@@ -6,8 +6,6 @@ is full. A *purge* deletes the messages that wait for it.
 PEER.PURGE asks the leader of each slot, because each slot can have a queue for the address.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from operator import attrgetter

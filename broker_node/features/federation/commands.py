@@ -8,8 +8,6 @@ and they run on the leader of the slot of their whole address.
     all others                 call the peer at once, because the client needs its reply
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -3,8 +3,6 @@
 The peer needs the grant to send to the session. It reads only the entries that it has written.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

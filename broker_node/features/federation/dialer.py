@@ -11,8 +11,6 @@ From then on, this broker writes the bytes of the link with PEER.DATA, and the p
 further replies. A message on the subscription `_ERRORS` ends the connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

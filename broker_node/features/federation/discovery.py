@@ -5,8 +5,6 @@ checks each returned agent again, because a peer may not have applied the rules,
 signing keys. The reply leaves when all peers have answered, or after `PEER_DISCOVER_S`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from functools import partial

@@ -3,8 +3,6 @@
 Without --cluster-name, it has only commands that say so, and metrics without values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple
 

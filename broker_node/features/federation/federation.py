@@ -10,8 +10,6 @@ and `on_hello` accepts them. relay.py connects the brokers of a cluster. This ob
 with --cluster-name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple

@@ -1,9 +1,7 @@
 """Passes the request of a client to a peer, and returns the reply. visitor.py runs it there."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from broker_node.core import ANONYMOUS, Need, Request, spawn, wait
 from broker_node.features.federation.remote_tasks import RemoteTasks
@@ -11,8 +9,6 @@ from broker_node.features.federation.replies import ask, hide_from_callers, tran
 from broker_node.features.federation.wire import NO_ID, Call, without_cluster
 from mq9.errors import Mq9Error, error
 from mq9.protocol.replies import success
-
-T = TypeVar("T")
 
 
 class Target(NamedTuple):
@@ -56,7 +52,7 @@ async def forward(request: Request, header: bytes, body: bytes, *, kind: str = "
     return success(**fields)
 
 
-async def within(request: Request, limit_s: float, work: Coroutine[Any, None, T]) -> T:
+async def within[T](request: Request, limit_s: float, work: Coroutine[Any, None, T]) -> T:
     """Return the result of `work`, or raise UNAVAILABLE if it is late. The work then continues."""
 
     def race(done: Callable[[object], None]) -> None:

@@ -11,8 +11,6 @@ request, or asks again for a large reply, the frame that is under way gets a fur
 receiver handles it once for each id.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import deque
 from collections.abc import Callable, Iterator

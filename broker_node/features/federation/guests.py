@@ -7,8 +7,6 @@ Both requests of this module can be repeated. start_marks.py recognizes the star
 has been deleted since.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from msgspec.structs import replace

@@ -11,8 +11,6 @@ The mark includes the refusals of the last batch. Otherwise a lost receipt would
 successes.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Mapping

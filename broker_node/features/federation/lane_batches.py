@@ -4,8 +4,6 @@ Each subtask and each part of a file is one request, and several notes share one
 refuses the letters of its request. A temporary error ends the batch, and the sender keeps the rest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

@@ -4,8 +4,6 @@ Both ends of a link are equal: dialer.py and `Federation.on_hello` only supply t
 frames.py decides which bytes leave next, and window.py decides when.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from functools import partial

@@ -4,8 +4,6 @@ Each `Origin` lists the options that such a message may have, and the errors for
 says whether `admit` checks a grant, and how it applies the content policy.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import Final

@@ -8,8 +8,6 @@ keep their numbers, so that the peer recognizes what it has. The queues for new 
 these *former* queues have ended.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Sequence
 from typing import Final

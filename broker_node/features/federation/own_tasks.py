@@ -1,7 +1,5 @@
 """Keeps a peer to the tasks that it has started, and finds them by the msg_id of its users."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import blake2b
 from typing import Final

@@ -5,8 +5,6 @@ gives permits while it is reachable, and while the batches without a receipt lea
 receipt and each new link therefore calls `pump`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from operator import attrgetter

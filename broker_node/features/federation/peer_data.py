@@ -1,7 +1,5 @@
 """PEER.DATA: the next bytes of the link that this connection has opened with PEER.HELLO."""
 
-from __future__ import annotations
-
 from broker_node.core import Request
 from broker_node.features.federation.federation import Federation
 from mq9.errors import error

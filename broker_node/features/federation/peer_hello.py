@@ -1,7 +1,5 @@
 """PEER.HELLO: a broker of another cluster opens a link."""
 
-from __future__ import annotations
-
 from broker_node.core import Request
 from broker_node.features.federation.federation import Federation
 from mq9.errors import error

@@ -1,7 +1,5 @@
 """PEER.PURGE: delete the messages that wait in the outbox for one mailbox of a peer."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """PEER.STATUS: the links to other clusters, and the messages that wait for them."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from msgspec.structs import asdict

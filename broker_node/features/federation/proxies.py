@@ -13,8 +13,6 @@ is *on its way* until the peer's first report has *arrived*, or until the proxy 
 As in mailbox/tasks/subtasks.py, a proxy is staged before it reports, because a reply can change it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Final

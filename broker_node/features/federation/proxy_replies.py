@@ -7,8 +7,6 @@ The proxy fetches the result before it wakes the parent, and keeps it until the 
 completed. A replay thus needs the link only for files and live output.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -7,8 +7,6 @@ Beyond this quota, the parent reads results from the peer. In the quota of the o
 block the subtasks that their parent needs to complete.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass

@@ -14,8 +14,6 @@ A message leaves only while its sender has the grant. Otherwise its queue stops.
 skip a number, so if other users have messages for the mailbox, this one is refused instead.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable

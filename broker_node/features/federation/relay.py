@@ -4,8 +4,6 @@ Each broker asks the others for the state of their peers once a second. So it kn
 and can report the sums.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Final, Protocol

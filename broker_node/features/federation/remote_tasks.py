@@ -5,8 +5,6 @@ parent go to the subtask's proxy (proxies.py). Those of a guest (guests.py) name
 `TASK.ROUND`, and go into the lane REPORTS.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

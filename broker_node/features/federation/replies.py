@@ -1,7 +1,5 @@
 """Calls a command of a peer, and writes the addresses in its reply as this cluster knows them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

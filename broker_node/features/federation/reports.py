@@ -3,8 +3,6 @@
 The peer needs no grant, because it reaches only the proxies of subtasks that were sent to it.
 """
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 

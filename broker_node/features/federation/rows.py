@@ -12,8 +12,6 @@ a conversion to workers. In a cluster, a queue is in the slot of the mailbox tha
 messages. Critical messages have a queue of their own, whose digest differs in its last bit.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum

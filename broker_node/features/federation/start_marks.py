@@ -12,8 +12,6 @@ A repeated input whose task is gone starts nothing, and its proxy learns that th
 refused input of the latest batch is checked again after a lost receipt.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.core import Request

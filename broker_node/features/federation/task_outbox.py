@@ -1,7 +1,5 @@
 """Puts subtasks, the parts of their files, and notes into the outbox of a partition."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ It sends like any other queue, but its rows never become dead letters, because t
 for ever. An input that is refused, purged or expired ends its subtask instead, in the same commit.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING, Final
 

@@ -3,8 +3,6 @@
 Clusters have different releases: append fields with defaults, never reorder or remove.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from itertools import chain
 from typing import Annotated, Final

@@ -7,8 +7,6 @@ The peer is not trusted. Only the listed kinds of calls run, and their headers a
     any other kind    becomes one command of this broker
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import count

@@ -14,8 +14,6 @@ same round trip, so the queue of a shared network does not grow with their numbe
 keeps its window.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 from typing import Final, NamedTuple

@@ -3,18 +3,14 @@
 Clusters have different releases: append fields with defaults, never reorder or remove.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 
 from mq9.common.config.limits import PARCEL_MESSAGES_MAX, PRINCIPAL_CHARS_MAX
 from mq9.common.files.json_depth import REPLY_DEPTH_MAX, shallow
 from mq9.errors import Mq9Error, error, from_reply
-
-T = TypeVar("T")
 
 HELLO: Final = b"$mq9.AI.PEER.HELLO"
 DATA: Final = b"$mq9.AI.PEER.DATA"
@@ -98,7 +94,7 @@ def without_cluster(address: bytes) -> bytes:
     return address.rpartition(b"@")[0]
 
 
-def read(decoder: msgspec.msgpack.Decoder[T] | msgspec.json.Decoder[T], data: bytes) -> T:
+def read[T](decoder: msgspec.msgpack.Decoder[T] | msgspec.json.Decoder[T], data: bytes) -> T:
     """Decode what a peer has sent. Raises INVALID_REQUEST."""
     try:
         if isinstance(decoder, msgspec.json.Decoder):

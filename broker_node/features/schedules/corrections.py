@@ -11,8 +11,6 @@ that have already run do not count as missed.
 Intervals follow the broker time, and need no correction. See docs/design/mailboxes.md#schedules.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

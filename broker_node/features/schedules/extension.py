@@ -1,7 +1,5 @@
 """Attaches schedules to a broker."""
 
-from __future__ import annotations
-
 from typing import ClassVar, Final
 
 from broker_node.core import (

@@ -1,7 +1,5 @@
 """Each user's share in the number of a broker's schedules, and in the time for their runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """What the SCHEDULE commands share: the name in a request, and the schedule in a reply."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

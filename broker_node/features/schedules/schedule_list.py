@@ -1,7 +1,5 @@
 """SCHEDULE.LIST.{address}: the schedules of a mailbox, in the order of their names."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

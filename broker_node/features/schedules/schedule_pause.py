@@ -1,7 +1,5 @@
 """SCHEDULE.PAUSE.{address}: pause a schedule, or resume it."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -1,7 +1,5 @@
 """SCHEDULE.REMOVE.{address}: remove a schedule. The messages of its runs stay."""
 
-from __future__ import annotations
-
 from broker_node.core import Request
 from broker_node.features.schedules.requests import find_mailbox, name_in_body
 from broker_node.features.schedules.schedules import Schedules

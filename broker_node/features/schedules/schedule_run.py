@@ -1,7 +1,5 @@
 """SCHEDULE.RUN.{address}: store the message of a schedule once, now. Its times stay."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker_node.core import GuardTicket, Request

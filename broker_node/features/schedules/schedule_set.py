@@ -1,7 +1,5 @@
 """SCHEDULE.SET.{address}: create a schedule, or replace the one with the given name."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from functools import partial
 from typing import Final, get_args

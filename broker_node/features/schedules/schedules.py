@@ -11,8 +11,6 @@ A run that cannot store its message stays due, and gets a `retry_ms`. A schedule
 own (places.py) can *overtake* the rounds when they are late.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import suppress

@@ -19,8 +19,6 @@ changes no row. The EXPIRY table would not do: it has only broker time, and mass
 runs. The message has its own row, so a run updates only a small one.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator
 from contextlib import suppress

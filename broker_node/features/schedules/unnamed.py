@@ -3,8 +3,6 @@
 Both would have the name `default`, and a program that sets two would lose the first in silence.
 """
 
-from __future__ import annotations
-
 from broker_node.core import Mailbox
 from broker_node.features.schedules.store import Schedule, ScheduledMessage, ScheduleStore
 from mq9.errors import StorageError, error

@@ -4,8 +4,6 @@ The core stores which questions are new. A question counts as announced once its
 so a new leader can repeat the last call, with the same id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b

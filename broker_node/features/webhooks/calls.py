@@ -3,8 +3,6 @@
 Few run at the same time, and users are served round-robin. No IO: see sender.py.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

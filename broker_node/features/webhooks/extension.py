@@ -1,7 +1,5 @@
 """Attaches webhooks to a broker."""
 
-from __future__ import annotations
-
 from typing import ClassVar, Final
 
 from broker_node.core import (

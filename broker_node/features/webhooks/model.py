@@ -1,7 +1,5 @@
 """The stored form of a webhook, and the events that it sends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, NamedTuple

@@ -6,8 +6,6 @@ Address restrictions apply to the socket after name resolution, because a name c
 address after a URL check.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -5,8 +5,6 @@ A signature is the HMAC-SHA256 of the id, the time and the body.
 Receivers find libraries for this standard in many languages.
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
 from base64 import b64decode, b64encode

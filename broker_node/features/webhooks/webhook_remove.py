@@ -3,8 +3,6 @@
 Not in the published protocol.
 """
 
-from __future__ import annotations
-
 from broker_node.core import Request
 from broker_node.features.webhooks.webhooks import Webhooks
 

@@ -3,8 +3,6 @@
 Not in the published protocol.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 from urllib.parse import urlsplit

@@ -20,8 +20,6 @@ does not know about webhooks: the partition examines changed mailboxes once per 
 timer while leases are open, since those can end without a commit.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 from collections import Counter

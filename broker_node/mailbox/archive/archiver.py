@@ -18,8 +18,6 @@ Other changes wait for a block's commit, so archivers rest nine times as long as
 Without this, archiving a backlog doubles SEND latency.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

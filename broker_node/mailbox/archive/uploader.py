@@ -9,8 +9,6 @@ An object is named by its content. The local copy is deleted only after the obje
 back, because some S3-compatible stores alter what they receive.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Finds the content in the JSON of the A2A protocol, whose ids are often longer than its words."""
 
-from __future__ import annotations
-
 from typing import Final
 
 # The fields in which a request or a response has a message, a task, or a task's new status.

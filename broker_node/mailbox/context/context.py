@@ -13,8 +13,6 @@ last step. So a message that is deleted, replaced or expired cannot appear, what
 contains. The gate has checked the grants of the sender.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

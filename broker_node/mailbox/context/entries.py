@@ -5,8 +5,6 @@ They are messages in a session that the workers of one mailbox append and read.
 See docs/design/frameworks.md.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b

@@ -14,8 +14,6 @@ feature level 9 it is ASCII: an older broker that filters a context would escape
 budget. A NATS connection escapes it only when it sends it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from bisect import bisect_right

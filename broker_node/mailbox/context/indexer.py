@@ -6,12 +6,10 @@ end at any step. So a scan collects a batch on its own, and changes the history 
 Keywords reach further back than vectors, which cost four times the memory and far more time.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Generator
 from itertools import groupby
-from typing import Final, TypeVar
+from typing import Final
 
 from broker_node.base.scans import Scan
 from broker_node.mailbox.context.excerpts import Source
@@ -35,8 +33,7 @@ _TEXTS_PER_JOB: Final = 16  # the model needs about 0.1 s for them, and other re
 _ROWS_PER_TEXT: Final = 5  # reading or analysing a text takes as long as reading so many rows
 _KEYS_PER_ROW: Final = 10  # and so many keys are listed in the time of one row
 
-T = TypeVar("T")
-Steps = Generator[int | NotLoaded, None, T]  # a part of a scan, with a result
+type Steps[T] = Generator[int | NotLoaded, None, T]  # a part of a scan, with a result
 _Analysed = list[tuple[Passage, bytes]]  # passages in order, each with its words
 
 

@@ -5,8 +5,6 @@ the next one, and a long line is divided at the best boundary that it has. The p
 have no gaps and no overlaps, so adjacent ones give the original text again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Applies the content policy of a recipient to the context from a session with another line."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -4,8 +4,6 @@ It works on a ranking, and knows neither the store nor any text. A chosen passag
 others with the same text and role from the best ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import groupby
 from typing import TYPE_CHECKING, Final

@@ -4,8 +4,6 @@ Later messages of the same user with the same session wait behind it. So they ke
 each context knows all earlier messages. Other users do not wait.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Final, NamedTuple

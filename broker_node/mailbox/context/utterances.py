@@ -4,8 +4,6 @@ A session also stores bookkeeping: changes of state, progress reports, and the e
 frameworks, which repeat inputs and results. None of that is an utterance.
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 from enum import StrEnum

@@ -4,8 +4,6 @@ This is a direct request, and not a note: only the leader of that task knows whe
 and the person who answers must learn if a default came first.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

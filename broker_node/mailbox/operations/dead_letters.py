@@ -19,8 +19,6 @@ If the move fails, the cause decides:
 - After a failure in `_FINAL`, the letter goes to the own place of its mailbox instead.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

@@ -12,8 +12,6 @@ The *place* is the mailbox `ADDRESS:mq9-dead`, which the first letter creates. I
 docs/design/mailboxes.md#own-dead-letters has the reasons.
 """
 
-from __future__ import annotations
-
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.ack_processor import DEAD

@@ -15,8 +15,6 @@ commits and no long pause. While there is more to delete, the next run begins wh
 durable. Each call of `step` also updates `is_writable` of the two backends.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Generator, Iterator
 from functools import partial

@@ -5,8 +5,6 @@ readers in reading/ apply. Only the leader of the origin knows its groups, so th
 asks it. docs/design/redrive.md has the rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 from urllib.parse import unquote

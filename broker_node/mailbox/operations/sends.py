@@ -19,8 +19,6 @@ While a request waits, its mailbox can be removed and the partition can close. T
 therefore look up the mailbox again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

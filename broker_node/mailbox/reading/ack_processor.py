@@ -20,8 +20,6 @@ can come from the request, the message or the mailbox. A client may loop on a pl
 gains nothing from an fsync.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import StrEnum
 from functools import partial

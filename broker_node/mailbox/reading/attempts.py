@@ -13,8 +13,6 @@ A retry in a crowded group gets the mailbox's own timeout if that is shorter tha
 groups that are not crowded would break applications that wait longer on purpose.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

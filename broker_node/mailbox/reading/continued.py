@@ -14,8 +14,6 @@ because the messages that crowd it may be waiting for their keys.
 The queues are rows, because a list in memory would be too large, and not survive a restart.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.mailbox.model import Mailbox

@@ -5,8 +5,6 @@ its refusal counts only for its own connection. Nothing here is stored: after a 
 refuses again. See docs/design/encryption.md#missing-keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

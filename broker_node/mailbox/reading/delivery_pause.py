@@ -3,8 +3,6 @@
 Nothing is stored when the time of a pause is over. A timer runs only while readers are held back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

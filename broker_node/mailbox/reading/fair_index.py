@@ -10,8 +10,6 @@ A row by id begins with the key of its MESSAGE row. So a group finds the message
 reading a message, even in an archive. All groups share the rows.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Final
 

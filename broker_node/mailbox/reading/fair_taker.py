@@ -10,8 +10,6 @@ Other mailboxes never come here, and taker.py reads a tier in which no message w
 docs/reference/scheduling.md has the rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

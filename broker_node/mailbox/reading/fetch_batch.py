@@ -3,8 +3,6 @@
 fetcher.py describes the stages of a request, and taker.py fills the batch.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -21,8 +21,6 @@ use up all attempts of a message. See docs/design/mailboxes.md#attempts. parking
 out of the line while they cannot get a message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from functools import partial
 

@@ -10,8 +10,6 @@ longer counted, so a long backlog takes little memory. retention.py compares the
 A FETCH or an INFO does not wait for the background, and unchecked messages count as lag.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from contextlib import suppress
 from itertools import groupby

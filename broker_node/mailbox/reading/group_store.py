@@ -8,8 +8,6 @@ only once in `use_step_ms`, so a loaded group is assumed to have been used up to
 its row says.
 """
 
-from __future__ import annotations
-
 from itertools import chain
 from operator import itemgetter
 from typing import Final

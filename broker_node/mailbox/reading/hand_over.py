@@ -15,8 +15,6 @@ If there are many leases, their rows are stored ahead, in steps, while clients a
 (docs/design/cluster.md#hand-over).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from math import inf
 from typing import Final

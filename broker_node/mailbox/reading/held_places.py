@@ -9,8 +9,6 @@ A task keeps its place while it is paused or in the backoff of a step, which the
 by a `failure` row with a delay. With `hold_key`, it keeps it through all waits.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 from broker_node.mailbox.model import Mailbox

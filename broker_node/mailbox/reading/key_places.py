@@ -9,8 +9,6 @@ is *parked*: it is DELAYED until it gets the next free place. The DELIVERY rows 
 of the places. A suspended task can hold its place without a message (held_places.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush

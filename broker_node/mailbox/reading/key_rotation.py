@@ -9,8 +9,6 @@ position over them later. Nothing here is stored: after a restart, the acknowled
 index give the same keys again.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

@@ -57,8 +57,6 @@ message with limits is in `Group.stored` from its delivery on, but its row is wr
 those of its lease are, or when an attempt fails.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial

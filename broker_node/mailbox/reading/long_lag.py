@@ -1,7 +1,5 @@
 """Counts the lag of a group beyond GROUP_LAG_COUNT_MAX, interleaved with other scans."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import Final
 

@@ -19,8 +19,6 @@ A window is not postponed if it would restart its group, or start it elsewhere t
 message.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 QUERY, a FETCH without a group, and the search for the start of a new group use this module.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Generator, Iterator
 from itertools import islice

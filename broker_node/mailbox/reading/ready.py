@@ -1,7 +1,5 @@
 """Finds out whether a consumer group has a message for a worker, without a FETCH."""
 
-from __future__ import annotations
-
 from itertools import chain
 
 from broker_node.mailbox.model import Mailbox

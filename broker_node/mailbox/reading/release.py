@@ -1,7 +1,5 @@
 """What a worker says when it returns messages without a failed attempt."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -15,18 +15,14 @@ slow broker can pass on an abandoned request last. Without the error, a client w
 a window that no longer exists.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
-from typing import Final, Generic, TypeVar
+from typing import Final
 from weakref import WeakValueDictionary
 
 _PART_BYTES: Final = 8
 # An inbox begins with this. With access control, each user has its own, such as `_INBOX_planner`.
 _INBOX: Final = b"_INBOX"
 _NOBODY: Final = bytes(_PART_BYTES)  # The client part of a key whose client is unknown.
-
-Attempt = TypeVar("Attempt")
 
 
 def request_key(reply_to: bytes) -> bytes:
@@ -61,7 +57,7 @@ def client_key(key: bytes) -> bytes:
     return key[:_PART_BYTES]
 
 
-class RepeatedFetches(Generic[Attempt]):
+class RepeatedFetches[Attempt]:
     """The lease or the waiting request that the latest attempt of each FETCH has begun.
 
     The references are weak, so an entry disappears with its object.

@@ -9,8 +9,6 @@ across a failover, and gets no dead letter. It loses its file only if it began d
 commit. Keeping the old message would force every reader to hide it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from broker_node.mailbox.model import Mailbox

@@ -13,8 +13,6 @@ replaced message is dropped. The reply then moves `end_id` to the newest message
 the new value. A bucket that is read as a mailbox follows the same rules.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

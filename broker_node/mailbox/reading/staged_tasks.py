@@ -13,8 +13,6 @@ the window stays open.
 See docs/design/tasks.md#records for the rejected alternatives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from broker_node.mailbox.model import Mailbox

@@ -5,8 +5,6 @@ requests would read all later messages again. The tags of a message never change
 get higher ids, so a *gap* stays true.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final
 

@@ -5,8 +5,6 @@ the messages that match. The exception is `key_limit`: the messages of a fair ke
 in order, whatever their tags, so the group first reaches the earlier messages of the same key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

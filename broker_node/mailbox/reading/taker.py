@@ -10,8 +10,6 @@ One call does a limited amount of work. Each row that yields no message counts t
 `FetchBatch.rows_skipped`, and the fetcher continues an incomplete batch as a search.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import islice

@@ -1,7 +1,5 @@
 """Counts and finds the messages that wait for a consumer of a group, without leasing them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.mailbox.model import UNTIL_ACKED, Mailbox

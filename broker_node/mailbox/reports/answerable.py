@@ -4,8 +4,6 @@ The id of a task permits much more than an answer. So a user who may only send f
 a question names that user, if the user has submitted the task, or already knows its id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Tells a worker whether to keep its task or to give it up: the field `queue` of TASK.GET."""
 
-from __future__ import annotations
-
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.fetcher import Fetcher
 from broker_node.mailbox.reading.ready import has_ready

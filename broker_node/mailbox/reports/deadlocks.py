@@ -5,8 +5,6 @@ workers. The mailboxes can be on different brokers. So each leader reports what 
 (`find_holding`), and the reader of all reports finds the cycles (`find_deadlocks`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Final

@@ -1,7 +1,5 @@
 """The JSON fields that describe a mailbox to clients and operators."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

@@ -5,8 +5,6 @@ bytes count: those that the broker cannot reclaim. The mailboxes of a quota are 
 Each reports its part, and `total_backlog` adds them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress

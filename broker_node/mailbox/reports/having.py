@@ -1,7 +1,5 @@
 """The filter `having` of a list of all mailboxes. It reads one row, and loads no mailbox."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.mailbox.reports.unread import dead_letter_reason

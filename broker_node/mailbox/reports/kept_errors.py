@@ -12,8 +12,6 @@ tasks that have deferred with a warning, and each backlog report checks them. A 
 a task from its sample, or at the next deferral.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final

@@ -24,8 +24,6 @@ mailboxes after a start or a change of the served slots, and if the watchlist wo
 failover.
 """
 
-from __future__ import annotations
-
 import heapq
 import logging
 from bisect import bisect_left

@@ -5,8 +5,6 @@ idle sources can share one dead-letter mailbox, or each can have its own. So a d
 is read without its sources, and an empty or missing one is read again only after it has changed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress

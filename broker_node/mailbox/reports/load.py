@@ -3,8 +3,6 @@
 The leader of the mailbox reports this to the broker that chooses among equally fit agents.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

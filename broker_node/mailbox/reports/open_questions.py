@@ -3,8 +3,6 @@
 With these, a caller can follow a whole tree of tasks with only one waiting TASK.GET.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Final
 

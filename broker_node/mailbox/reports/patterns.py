@@ -4,8 +4,6 @@ The rows of a slot are in the order of their addresses, so the search reads only
 the pattern does. It loads no mailbox. Its positions contain addresses, and must not reach a client.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator
 from typing import Any, Final
 

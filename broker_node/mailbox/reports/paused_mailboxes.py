@@ -4,8 +4,6 @@ All definitions are read only when the served slots change. Otherwise a round re
 commits have changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from typing import Final

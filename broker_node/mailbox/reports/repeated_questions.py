@@ -3,8 +3,6 @@
 The usual cause is a function that starts over, and does not find the answer.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -8,8 +8,6 @@ With the prefix of hidden mailboxes, it finds those instead. Their extension dec
 match the text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from typing import Any, Final, Protocol
 

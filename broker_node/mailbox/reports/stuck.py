@@ -3,8 +3,6 @@
 The lag reporter collects the samples, and waiting.py gives the reason for each task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple

@@ -10,8 +10,6 @@
 A row of TASK_ORDER moves when its task changes, so a walk can miss it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from functools import lru_cache

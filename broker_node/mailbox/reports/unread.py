@@ -12,8 +12,6 @@ It looks at the oldest message of each priority. It also finds the mailboxes in 
 is a dead letter, because the broker of the original mailbox may have no replica of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from functools import partial

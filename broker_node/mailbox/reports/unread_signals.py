@@ -1,7 +1,5 @@
 """Finds the signals that a task has accepted but not read, which means that no step names them."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import Final
 

@@ -9,8 +9,6 @@ requests. `WaitExplainer.of` returns the first reason that applies, in this orde
 - No suitable worker is free, or the rate limit holds the task back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime
 from itertools import islice

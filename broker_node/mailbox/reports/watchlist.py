@@ -5,8 +5,6 @@ reads all of them when the served slots have changed, and when that is cheaper t
 each one. A mailbox is named by its STATE key, with which the keys of its other rows begin.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import lru_cache
 from operator import itemgetter

@@ -3,8 +3,6 @@
 Nothing is recorded for this list, so it lacks a worker between two requests.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Final
 

@@ -3,8 +3,6 @@
 These functions have no side effects. tasks/rerouting.py decides when a task leaves its agent.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter
 from typing import Final

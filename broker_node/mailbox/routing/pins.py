@@ -15,8 +15,6 @@ which `expire` asks its mailbox.
 The pin of a conversation keeps its messages with one agent, for as long as that agent fits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from hashlib import blake2b

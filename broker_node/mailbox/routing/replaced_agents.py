@@ -5,8 +5,6 @@ So it takes the latest reply, and asks again if that is old. The lag reporter ex
 all the time, which keeps the reply fresh. Nothing is stored.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.mailbox.model import Mailbox

@@ -4,8 +4,6 @@ The counts exist only in memory, and cover about the last FLOWS_SPAN_S. This spa
 intervals with counts of their own, so that old counts can be dropped as a whole.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from heapq import nlargest

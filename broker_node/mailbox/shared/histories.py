@@ -10,8 +10,6 @@ The model has its own thread, so it does not delay discovery, and a request wait
 for it.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A connection id is valid only on one broker. So the rows of a lease name its *ho
 the next leader finds the connection again. cluster/routing/lease_holders.py implements this.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Many parts of live output in little memory: one buffer, with a number and a label for each."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections import Counter

@@ -7,8 +7,6 @@ If the memory is full, the account that uses most of it loses the output that wa
 longest time. It first loses only the content, so that readers learn how many parts are omitted.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass, field

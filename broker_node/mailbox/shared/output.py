@@ -11,8 +11,6 @@ This module knows no store, no clock and no reader. live_outputs.py decides how 
 in memory.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import takewhile

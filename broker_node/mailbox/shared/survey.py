@@ -1,7 +1,5 @@
 """What a partition asks the rest of the broker when it routes a task again."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 

@@ -8,8 +8,6 @@ clients. Two kinds of requests are counted separately from ordinary ones:
   application has thousands.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING
 

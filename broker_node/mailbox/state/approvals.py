@@ -3,8 +3,6 @@
 docs/design/approvals.md has the reasons.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Final
 

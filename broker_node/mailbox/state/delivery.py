@@ -3,8 +3,6 @@
 group.py describes the states of a delivery, and leases.py the life of a lease.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import Enum, auto
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 reading/fetcher.py describes the stages of a request. A request that waits is in `Mailbox.waiters`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -17,8 +17,6 @@ Each run of acknowledged messages between two waiting ones is one range. The num
 limit of its own, because a limit would stop the reader.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from hashlib import blake2b

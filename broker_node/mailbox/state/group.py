@@ -81,8 +81,6 @@ Therefore joined deliveries are always LEASED, and always the last ones of their
 lease. Use `separate_by_id` to find the delivery of a message.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Callable, Iterable

@@ -12,8 +12,6 @@ There is no burst, because a service that allows 60 calls per minute may not all
 second. Only intervals above UNSTORED_S are worth a commit.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf
 from typing import Final

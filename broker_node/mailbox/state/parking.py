@@ -20,8 +20,6 @@ by name. Thus busy workers, idle workers and readers of other tags cost a messag
 they use MQTT, AMQP or v1 subscriptions. An outcome or the end of a lease wakes only its own group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import filterfalse
 from typing import Final, NamedTuple, Protocol

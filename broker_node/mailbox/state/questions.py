@@ -1,7 +1,5 @@
 """What a question permits as its answer, and what happens without one. No IO."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

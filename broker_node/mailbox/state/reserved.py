@@ -5,8 +5,6 @@ without reading it. Nothing here is stored: after a restart, the messages are RE
 unsuitable worker reaches them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple

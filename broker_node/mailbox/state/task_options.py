@@ -4,8 +4,6 @@ They travel as header lines, because leases, fair keys and the archive read the 
 message.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from mq9.common.config.limits import TAGS_MAX

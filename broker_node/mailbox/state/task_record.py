@@ -6,8 +6,6 @@ method of `TaskRecord` that leads from one valid combination to another, and the
 tasks/task_store.py. Only that module also assigns fields: those that describe the rows it writes.
 """
 
-from __future__ import annotations
-
 import secrets
 from enum import IntEnum
 from typing import Final

@@ -1,7 +1,5 @@
 """A request that waits for an event of a task. tasks/task_watches.py decides when it ends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol

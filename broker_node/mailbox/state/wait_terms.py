@@ -1,7 +1,5 @@
 """What a waiting task waits for. No IO: waits.py begins and ends the wait."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

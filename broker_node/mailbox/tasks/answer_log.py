@@ -3,8 +3,6 @@
 Each of the two has its own limit, so that many subtasks cannot displace the task's own records.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from heapq import merge
 from operator import attrgetter

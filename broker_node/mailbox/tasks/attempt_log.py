@@ -1,7 +1,5 @@
 """The latest attempts of a task, with the tracebacks that their workers have sent."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -4,8 +4,6 @@ The first request that needs the index starts the work, which runs in steps. The
 memory, so the work begins again after a restart.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

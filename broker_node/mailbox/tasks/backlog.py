@@ -1,7 +1,5 @@
 """Lists the routed tasks that wait for a worker in a mailbox, in the order of their arrival."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.base.coroutines import wait

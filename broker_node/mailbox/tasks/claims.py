@@ -5,8 +5,6 @@ this task and at each ancestor. Claims are only in memory: after a change of lea
 usage counts until the next claim.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final

@@ -3,8 +3,6 @@
 docs/design/replay.md#compensation has the reasons.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.mailbox.model import Mailbox

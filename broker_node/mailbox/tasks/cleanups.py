@@ -11,8 +11,6 @@ A clean-up is *settled* once it has completed, or an operator has waived it. Unt
 task nor an ancestor may start over (cleanup_states.py).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.mailbox.model import Mailbox, TaskOpening

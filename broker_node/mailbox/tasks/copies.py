@@ -8,8 +8,6 @@ erases the children that a snapshot of the task has freed, which it finds by the
 Without a task, it deletes the own dead letters of deleted messages (operations/own_letters.py).
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from contextlib import suppress

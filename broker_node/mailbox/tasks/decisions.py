@@ -5,8 +5,6 @@ broker stores the decision as a journal row with this token as its key. The next
 row. The row and the end of the pause are one commit, so no worker gets the task without the row.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.mailbox.model import Mailbox

@@ -12,8 +12,6 @@ An open task that gets Erase is canceled, and its clean-up runs first. `TaskReco
 makes the progress durable, so the reclaimer finishes what a request has begun.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The events of a task as others get them: in a reply, and as copies in the task's session."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -8,8 +8,6 @@ One call does a bounded amount of work, and the space is free when it returns. E
 generator that yields the work of its steps, so that `_run` can stop it after any step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ These clients do not say whether a reason is raised, so their words have to show
 say it, and only share the lead-ins. Add no pattern for a new text: let its client send `raised`.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -3,8 +3,6 @@
 With `free`, a snapshot replaces steps, signals and subtasks, so that a task can live indefinitely.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from broker_node.mailbox.state.wait_terms import parse_nodes

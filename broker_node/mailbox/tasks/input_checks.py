@@ -5,8 +5,6 @@ The digest of the first input is in the row of the msg_id (labels.py), so it out
 corrected input and the task itself. See docs/design/tasks.md#input-digests.
 """
 
-from __future__ import annotations
-
 from broker_node.mailbox.tasks.labels import Identity, is_chosen
 from mq9.common.config.features import INPUT_DIGESTS
 from mq9.errors import Mq9Error, error

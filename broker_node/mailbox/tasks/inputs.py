@@ -4,8 +4,6 @@ Later runs, retries, clean-up tasks and the dead letter all need the input. It n
 mailbox. If it may leave while the task still needs it, the task keeps a copy in its INPUT row.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -3,8 +3,6 @@
 The reclaimer does this in steps. An EXPIRY row has the position, so the work survives a failover.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.mailbox.model import Mailbox

@@ -6,8 +6,6 @@ asks keeps it if the mailbox has `hold_key`, or if it only waits to try a step a
 The caller of each function has an atomic block, and then stages the task.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.mailbox.model import Mailbox

@@ -5,8 +5,6 @@ question again with the same key. It stays open, with one id, until it has its a
 function stops asking it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.mailbox.model import Mailbox

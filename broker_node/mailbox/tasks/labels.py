@@ -16,8 +16,6 @@ See docs/design/tasks.md#search.
 If several users share a msg_id, the lookup of a reader of the mailbox gets INVALID_REQUEST.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from functools import lru_cache

@@ -4,8 +4,6 @@ The texts contain no id, no reason and no answer, so an ancestor can pass them o
 may not read the task that has asked (docs/design/approvals.md#late-answers).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.access.rules.principal import Author

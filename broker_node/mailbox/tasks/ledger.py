@@ -14,8 +14,6 @@ All changes need an atomic block. docs/design/tasks.md#eviction has the reasons.
 A scan builds the ledger, so old data needs no migration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import blake2b
 from typing import Final

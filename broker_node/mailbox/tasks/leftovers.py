@@ -5,8 +5,6 @@ No consumer group gets the message of a task that is gone. Copies in a session a
 belong to their own mailboxes, and stay.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -5,8 +5,6 @@ rejects it, or does not start it in time. For a routed task, rerouting.py finds 
 The record stays as a reference to the new place: see references.py.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final, NamedTuple
 

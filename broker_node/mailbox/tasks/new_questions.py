@@ -3,8 +3,6 @@
 The progress is in the rows of question_index.py, so the next leader continues there.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace

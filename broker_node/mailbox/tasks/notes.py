@@ -4,8 +4,6 @@ Notes are transfers, so they arrive once, and in their order. They are stored as
 append fields with defaults, and never change a tag.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

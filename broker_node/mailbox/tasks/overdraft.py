@@ -5,8 +5,6 @@ limit by a shared overdraft. Beyond that, each task has a small allowance of its
 greedy task blocks no others. See docs/design/tasks.md#overdraft.
 """
 
-from __future__ import annotations
-
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.state.task_record import Task
 from broker_node.mailbox.writing.writer import MessageWriter

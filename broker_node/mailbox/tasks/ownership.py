@@ -8,8 +8,6 @@ so it gets a message only once its task has no more need for it. docs/design/tas
 reasons.
 """
 
-from __future__ import annotations
-
 import logging
 from enum import Enum, auto
 from typing import Final

@@ -12,8 +12,6 @@ Eviction leaves a task alone while such a commit is in flight, because it counts
 durable rows.
 """
 
-from __future__ import annotations
-
 from itertools import takewhile
 from typing import Final
 

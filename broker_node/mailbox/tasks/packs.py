@@ -8,8 +8,6 @@ is safe because the result outlives the steps and the output, and a completed ta
 The result itself is compressed without a dictionary.
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import Final
 

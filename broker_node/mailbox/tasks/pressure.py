@@ -13,8 +13,6 @@ For a disk, partitions/history/ calls `count_finished` and `evict_for_disk`. See
 docs/design/tasks.md#eviction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

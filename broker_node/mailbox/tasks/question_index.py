@@ -12,8 +12,6 @@ more. `TaskStore` writes both rows with the task.
 Both rows end with the last open question of the task, so a receiver that is down causes no backlog.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Final
 

@@ -5,8 +5,6 @@ one of a conversation can hold its history, so it ranks as unread. If an earlier
 its steps, its record stays, so that a lost history does not look like a new conversation.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.mailbox.mailboxes import Mailboxes

@@ -8,8 +8,6 @@ stores it. A raised reason shrinks to its class, and any other one stays whole. 
 without that fact is judged by its words (fixed_texts.py).
 """
 
-from __future__ import annotations
-
 import re
 from copy import copy
 from typing import Final

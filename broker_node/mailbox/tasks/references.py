@@ -11,8 +11,6 @@ A reference stays as long as its task exists, and a task as long as its group do
 out with a Probe when its own time is over.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from broker_node.base.callbacks import ignore_result

@@ -21,8 +21,6 @@ has now. Tasks with the same request share one search, and spread over its resul
 only in memory; if it is lost, the next check starts another.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import groupby, islice
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ The letter is in another mailbox, which tells the task its place with the note L
 retry overtakes this note, the task replies with DropLetter at once.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from msgspec.structs import replace

@@ -5,8 +5,6 @@ HELD_INPUT, which only the release reads. The reviewer gets a copy as a dead let
 See docs/design/referees.md#held-tasks.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -15,8 +15,6 @@ ownership.py decides by the roles which group gets a task. docs/design/tasks.md#
 reasons.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final

@@ -4,8 +4,6 @@ The task keeps all its signals, numbered from 1, and its steps say which ones it
 step_log.py lists the rows.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Final
 

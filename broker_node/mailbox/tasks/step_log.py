@@ -14,8 +14,6 @@ A list has a random id, because a new task can get the id of a deleted one while
 deletes its rows.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.base.callbacks import ignore_result

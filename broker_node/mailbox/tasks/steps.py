@@ -4,8 +4,6 @@ A row contains the JSON that a worker gets, so that each later attempt only copi
 has the counters of the list, and docs/design/replay.md#steps has the reasons.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -23,8 +23,6 @@ because its task may be in the middle of a change: it only plans a check, which 
 task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice

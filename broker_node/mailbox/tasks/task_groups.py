@@ -31,8 +31,6 @@ the group from clients.
 docs/design/tasks.md#task-groups has the alternatives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from hashlib import blake2b
 from typing import Final, NamedTuple

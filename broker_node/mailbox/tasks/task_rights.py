@@ -4,8 +4,6 @@ The broker copies events to the session of the task, and can give the task to an
 checks the caller's grants each time.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.access.control import AccessControl, Need

@@ -39,8 +39,6 @@ The store decides nothing about the life of a task. It reports changes to its `T
     EXPIRY      time, mailbox, task           when the broker must next act on the task
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, Protocol
 

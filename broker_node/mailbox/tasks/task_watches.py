@@ -7,8 +7,6 @@ cannot get its reply at once becomes *due*: it keeps its place, and gets its rep
 A registered watch either has a timer or is in `_due`, never both.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 

@@ -51,8 +51,6 @@ Further terms in this file:
     reclaimer   the background job that handles due EXPIRY rows (operations/reclaimer.py)
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import Final

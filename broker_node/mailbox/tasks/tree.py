@@ -3,8 +3,6 @@
 subtasks.py keeps the rows up to date. This module reads them, and shows them to clients.
 """
 
-from __future__ import annotations
-
 import re
 from hashlib import blake2b
 from typing import Final

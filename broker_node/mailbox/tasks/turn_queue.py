@@ -7,8 +7,6 @@ signal, which it gets when it becomes the first. The running turn can instead ha
 refused, or let them interrupt it. docs/design/frameworks.md has the reasons.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import blake2b
 from typing import Final

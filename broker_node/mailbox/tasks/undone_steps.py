@@ -1,7 +1,5 @@
 """Which rows of a journal a retry must keep while a clean-up is not settled. No IO."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

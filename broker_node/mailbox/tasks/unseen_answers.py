@@ -4,8 +4,6 @@ A repeated "yes" looks like a new one. So after the first question of a tree, an
 id of its question, which only somebody has who has read it (docs/design/approvals.md).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

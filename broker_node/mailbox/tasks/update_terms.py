@@ -1,7 +1,5 @@
 """What a TASK.UPDATE asks for. No IO: tasks.py applies it."""
 
-from __future__ import annotations
-
 import msgspec
 
 from broker_node.mailbox.model import ConnectionId

@@ -6,8 +6,6 @@ For a short time after a wait, the worker that has the run in memory is preferre
 docs/design/replay.md#worker-versions has the reasons.
 """
 
-from __future__ import annotations
-
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.declines import waits_for_others
 from broker_node.mailbox.reading.fetcher import Fetcher

@@ -19,8 +19,6 @@ this module: `Tasks.add_message` submits the task, and the new state clears the 
 The pauses between probes grow to an hour.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.mailbox.model import Mailbox, MessageRef

@@ -21,8 +21,6 @@ broker of the client, before it forwards the request: commands/gate.py calls `ch
 Bursts of messages without options do not come here: see `plain_idempotency_id`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -27,8 +27,6 @@ cancels the old one in its own commit. The key has its own header, because progr
 delayed messages with one `mq9-key` all becoming due.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import secrets

@@ -13,8 +13,6 @@ The code for many messages slices their row keys, which is faster than unpacking
 the tier, and `key[-8:]` the msg_id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 

@@ -9,8 +9,6 @@ For the same reason, the store still returns rows whose deletion is staged. Each
 a position, behind which reading continues.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.mailbox.model import NEVER_MS, StorageBackend

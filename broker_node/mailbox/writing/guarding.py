@@ -3,8 +3,6 @@
 screening.py says which lines apply, and enforces the findings. See docs/design/referees.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

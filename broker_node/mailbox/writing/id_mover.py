@@ -9,8 +9,6 @@ elsewhere, and searches read both kinds of rows until the move has ended. So the
 change at any point, and a new leader simply begins to gather.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -6,8 +6,6 @@ A *letter* is named by its id in its own mailbox. The mailbox of a held task nam
 See docs/design/redrive.md#who-has-acted-first.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from hashlib import blake2b
 from typing import Final

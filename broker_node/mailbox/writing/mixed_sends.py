@@ -12,12 +12,10 @@ One `MixedSends` serves all partitions. C hands the first unusual message to Pyt
 rule that Python lacks.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import msgspec
 
@@ -39,9 +37,8 @@ log = logging.getLogger("mq9.broker")
 
 _MESSAGE: Final = Table.MESSAGE  # reading a member of an enum is slow
 
-Message = TypeVar("Message", bound=Sent)
 # The result of one part: (error or None, ids of the messages, messages).
-Done = Callable[[Mq9Error | None, list[int], list[Message]], None]
+type Done[Message] = Callable[[Mq9Error | None, list[int], list[Message]], None]
 
 
 class SendTarget(Protocol):
@@ -89,7 +86,9 @@ class MixedSends:
         self._window_ms = 1000 * host.settings.dedup_window_s
         self._capacity = CapacityLimits(host)
 
-    def send(self, burst: list[Message], sender: BurstSender, done: Done[Message]) -> int:
+    def send[Message: Sent](
+        self, burst: list[Message], sender: BurstSender, done: Done[Message]
+    ) -> int:
         """Store the first messages of `burst`, and return how many were taken. Never raises.
 
         `done` is called once for each part. The next message needs `MessageWriter.send`. In a
@@ -101,7 +100,9 @@ class MixedSends:
             total += count
         return total
 
-    def send_part(self, burst: list[Message], sender: BurstSender, done: Done[Message]) -> int:
+    def send_part[Message: Sent](
+        self, burst: list[Message], sender: BurstSender, done: Done[Message]
+    ) -> int:
         """Like `send`, but stop after the first part."""
         try:
             with self._commit.atomic():
@@ -114,7 +115,9 @@ class MixedSends:
             done(error("INTERNAL"), [], burst)
             return len(burst)
 
-    def _send(self, burst: list[Message], sender: BurstSender, done: Done[Message]) -> int:
+    def _send[Message: Sent](
+        self, burst: list[Message], sender: BurstSender, done: Done[Message]
+    ) -> int:
         """Stage one part: in C as far as possible, and then in Python. Returns its length."""
         now_ms = self._clock.wall_ms()
         until_ms = now_ms + self._window_ms
@@ -139,7 +142,7 @@ class MixedSends:
             backend.commit.close_batch()
         return len(part)
 
-    def _stage_others(
+    def _stage_others[Message: Sent](
         self,
         rest: list[Message],
         sender: BurstSender,
@@ -189,7 +192,7 @@ class MixedSends:
         stage_plain(mailbox, now_ms, header, message.reply, message.payload)
         return True
 
-    def _on_stored(
+    def _on_stored[Message: Sent](
         self,
         failure: Mq9Error | None,
         targets: list[Mailbox],

@@ -11,8 +11,6 @@ the deduplication window, it keeps the id of the task here. Neighboring messages
 These rows count towards no limit.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -5,8 +5,6 @@ that stores its message, so a crash neither loses nor doubles one.
 See docs/design/storage.md#merged-restore.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Final

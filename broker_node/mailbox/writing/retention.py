@@ -30,8 +30,6 @@ at the first message. Two rules keep a mailbox whose messages must stay from cos
 - The next search also waits `_REST` times as long as the last one has spent without success.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress

@@ -14,11 +14,9 @@ it. This module raises the rejections, and `admit` applies the other actions.
 See docs/design/access.md#content-policy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
 from broker_node.access.guards import ASKER, GuardTicket
 from broker_node.access.model_queue import (
@@ -62,7 +60,6 @@ if TYPE_CHECKING:
     from broker_node.mailbox.writing.admission import Offer
     from broker_node.storage.object_rows import ObjectLink
 
-T = TypeVar("T")
 
 BROKER_USER: Final = "$broker"  # in the lanes of content that no client waits for
 
@@ -106,7 +103,7 @@ def search_ticket(request: Request) -> SearchTicket:
     return request.guard_ticket.searches
 
 
-def run_check(request: Request, address: bytes, check: Callable[[PolicyScan], T]) -> T:
+def run_check[T](request: Request, address: bytes, check: Callable[[PolicyScan], T]) -> T:
     """Run a check of what a request stores in this mailbox. Raises NotLoaded for a long search."""
     lane = Lane(name_of_user(request.author), address)
     return request.broker.access.searches.run_check(search_ticket(request), lane, check)

@@ -3,8 +3,6 @@
 transfers.py sends the messages, and explains the protocol.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -43,8 +43,6 @@ holds of files (files.py).
 Permissions are checked before the commit, after which a transfer counts as stored.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 from collections.abc import Callable, Iterable

@@ -20,8 +20,6 @@ removal of the old one are in the same commit. A message with the same content a
 as a duplicate, but only after the check of the capacity.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final

@@ -4,8 +4,6 @@ The meta leader needs these sizes to decide whether a rebuilt replica fits on a 
 has filled (docs/design/cluster.md#replica-rebuilds).
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from typing import Final

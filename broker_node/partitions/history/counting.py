@@ -4,8 +4,6 @@ A disk asks for a count to learn whether deleting would give it enough space, an
 its operator. The count ends when it has found as much as the disk wants to know.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ The next round continues the walk at the same place. The steps alternate with th
 clients, and wait for a commit after RECLAIM_PER_TICK rows.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Iterator

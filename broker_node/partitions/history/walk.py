@@ -4,8 +4,6 @@ A walk pauses between its steps. Meanwhile, its partition can close, and a mailb
 memory. So a step gets the id of a mailbox, and must `load_mailbox` it again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from typing import Final, NamedTuple
 

@@ -11,11 +11,9 @@ A handler that calls `connection.defer` can run again for the same method, so ev
 call must be safe to repeat.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from pamqp import commands
 from pamqp.base import Frame
@@ -40,8 +38,6 @@ from broker_node.protocols.amqp.wire.codec import (
 
 if TYPE_CHECKING:
     from broker_node.protocols.amqp.connection import AmqpConnection
-
-T = TypeVar("T")
 
 
 class Channel:
@@ -163,7 +159,7 @@ class Channel:
         if not getattr(method, "nowait", False):
             self.send(type(reply), *(value for _, value in reply))
 
-    def awaited(self, method: Frame, then: Callable[[T], None]) -> Callable[[T | Failure], None]:
+    def awaited[T](self, method: Frame, then: Callable[[T], None]) -> Callable[[T | Failure], None]:
         """Return the callback for a step of a method, and hold back input until it is called."""
 
         def done(result: T | Failure) -> None:

@@ -13,8 +13,6 @@ The connection processes no input while it has a *hold*. There are three reasons
     add_progress      AMQP_UNCONFIRMED_MAX is reached
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

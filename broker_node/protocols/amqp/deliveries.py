@@ -13,8 +13,6 @@ of the queue. Consumers can share the prefetch count of their channel, so the ca
 when messages arrive. These messages are released, and their consumer asks first in the next round.
 """
 
-from __future__ import annotations
-
 import itertools
 import secrets
 from functools import partial

@@ -1,7 +1,5 @@
 """The reply codes of AMQP, and which of them an error of the broker becomes."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 from broker_node.core import ExpectedError

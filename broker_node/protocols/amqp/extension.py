@@ -1,7 +1,5 @@
 """Attaches AMQP to a broker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Final

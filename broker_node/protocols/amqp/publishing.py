@@ -10,8 +10,6 @@ message then gets one result in `_on_routed`:
                               rejection by an x-max-length is silent, or fails the transaction
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -11,8 +11,6 @@ The question of a task has a `reply_to` from `answer_queue`. This name is no que
 makes a publication to it the answer.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from typing import TYPE_CHECKING, Final, NamedTuple

@@ -8,8 +8,6 @@ sends its result there. With the header `task-questions: true`, the caller also 
 whose `reply_to` leads to `send_answer`.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from functools import partial

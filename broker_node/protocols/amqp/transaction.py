@@ -6,8 +6,6 @@ so no message is lost then.
 Consumers fetch once more before a partial commit closes the channel.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import TYPE_CHECKING, Final
 

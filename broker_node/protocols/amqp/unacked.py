@@ -7,8 +7,6 @@
 The outcome of a task waits until its result is stored; see `Attempt` in tasks.py.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import OrderedDict
 from dataclasses import dataclass, field

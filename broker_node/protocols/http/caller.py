@@ -9,8 +9,6 @@ tried as one. Any other text, and one whose mailbox is missing or forbidden, is 
 at most once for each request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterator

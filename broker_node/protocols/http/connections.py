@@ -5,8 +5,6 @@ connections that are late. Only a request that has logged in makes a connection 
 cannot occupy the port with open sockets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Final, cast

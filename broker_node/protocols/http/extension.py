@@ -1,7 +1,5 @@
 """Attaches the port for HTTP clients to a server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, ClassVar, Final
 

@@ -1,7 +1,5 @@
 """Downloads the content behind a reference: a file, or a large message or result."""
 
-from __future__ import annotations
-
 import msgspec
 from aiohttp import web
 

@@ -8,8 +8,6 @@
 Other headers are never stored, because proxies put credentials into them.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Final

@@ -10,8 +10,6 @@ No GET changes anything. Except for task tokens, there is no CORS, and the port 
 credentials, which a browser would remember.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import logging

@@ -4,8 +4,6 @@ msgspec derives the schemas from the classes in shapes.py. The tables here add w
 the parameters in paths and headers.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any, Final
 

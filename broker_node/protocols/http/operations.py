@@ -5,8 +5,6 @@ shapes.py validate a request. Many operations then pass on its original body, an
 one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import cache, partial

@@ -5,8 +5,6 @@ get the id of a task. So `PageCaller` shows only the listed fields of a reply, a
 from errors.
 """
 
-from __future__ import annotations
-
 import asyncio
 from copy import copy
 from typing import ClassVar, Final

@@ -1,7 +1,5 @@
 """Lists the tasks of a mailbox that match a filter."""
 
-from __future__ import annotations
-
 from msgspec.json import encode
 from msgspec.structs import asdict
 

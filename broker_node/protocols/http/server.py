@@ -8,8 +8,6 @@
 An operation returns JSON as bytes, or a response of its own, such as a stream of events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,8 +4,6 @@ openapi.py publishes these classes with their docstrings.
 """
 # ruff: noqa: D101  # a docstring that repeats the name would be noise in the description
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 import msgspec

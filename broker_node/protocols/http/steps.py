@@ -5,8 +5,6 @@ another agent, so the operations of its caller follow it with `find_task`. That 
 `caller.address`, so that the next `on_mailbox` goes to the agent that has the task.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Final
 

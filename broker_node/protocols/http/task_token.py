@@ -8,8 +8,6 @@ client can send.
 docs/design/access.md#task-tokens has the reasons.
 """
 
-from __future__ import annotations
-
 import base64
 import secrets
 from functools import partial

@@ -8,8 +8,6 @@ sent event at this agent, and the position in its output. So a client can contin
 with Last-Event-ID. The last event has the id `end`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Final

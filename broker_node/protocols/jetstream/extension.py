@@ -5,8 +5,6 @@ requests and publications, and the outlet for the messages of consumers. Each pa
 `Streams`. In a cluster, `join` connects the directory and the outlet with the other brokers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, ClassVar, Final
 

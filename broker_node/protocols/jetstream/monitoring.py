@@ -8,8 +8,6 @@ could also list it as a client, or if its metadata make it public. It never show
 which a consumer delivers: that can be a private inbox.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final

@@ -7,8 +7,6 @@ so that its caller can pause. records.py writes the same format.
 cramjam decompresses all four formats into a buffer of a fixed size.
 """
 
-from __future__ import annotations
-
 import mmap
 import struct
 from collections.abc import Callable, Iterator

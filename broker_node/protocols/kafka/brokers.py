@@ -1,7 +1,5 @@
 """Which broker leads a topic or coordinates a group, and where Kafka clients reach it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final, Protocol

@@ -5,12 +5,10 @@ writing as a SEND. For a relayed request, the other broker builds a temporary `K
 `ClientState`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Generator, Sequence
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -43,7 +41,6 @@ from mq9.errors import Mq9Error, NotLoaded
 if TYPE_CHECKING:
     from broker_node.core import Broker, Mailbox, Partition
 
-T = TypeVar("T")
 
 _QUERY: Final = b"MSG.QUERY."
 _NOTHING: Final = {"from_id": 1 << 63, "limit": 1}  # no message has this id
@@ -263,7 +260,7 @@ class KafkaClient:
             # A client that may not read a stream learns of it from the reply to its first batch.
             await self.find(topic)
 
-    async def scan(
+    async def scan[T](
         self, partition: Partition, mailbox: Mailbox, scan: Generator[int | NotLoaded, None, T]
     ) -> T:
         """Run a scan of a mailbox, and return its result. Raises its Mq9Error."""

@@ -16,8 +16,6 @@ This is the plain encoding. Later versions use the "flexible" one: each length i
 length plus one, and each NamedTuple ends with tagged fields, which the broker skips.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from functools import cache

@@ -3,8 +3,6 @@
 DescribeConfigs shows these values, and CreateTopics accepts only what they fulfil.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_node.core import STREAM_PREFIX

@@ -5,8 +5,6 @@ only ask for versions and authenticate with SASL. After the login, relay.py can 
 another broker. Otherwise `process` calls its handler.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import TYPE_CHECKING, Any, Final

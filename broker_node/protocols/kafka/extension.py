@@ -1,7 +1,5 @@
 """Attaches the port for Kafka clients to a server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final

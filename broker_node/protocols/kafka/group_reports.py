@@ -5,8 +5,6 @@ leads to the names of its topics. So a client without a login gets a group in it
 may know all these topics.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

@@ -5,8 +5,6 @@ The leader of the slot of a group's name *coordinates* the group: it has the mem
 requests, a wrong broker replies NOT_COORDINATOR, and the client asks again who coordinates.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final

@@ -18,13 +18,11 @@ A client with a `group.instance.id` can start again within its session: it gets 
 and the others do not notice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from broker_node.core import Partition
 from broker_node.protocols.kafka.messages import (
@@ -45,15 +43,13 @@ from mq9.common.config.limits import (
     KAFKA_SESSION_S_MIN,
 )
 
-T = TypeVar("T")
-
 GroupName = tuple[str, str]  # the `KafkaClient.circle` of its members, and the name
 
 EMPTY: Final = "Empty"  # the state of a group without members
 _NO_GENERATION: Final = -1  # in the OffsetCommit of a client that is no member
 
 
-def _resolved(reply: T) -> asyncio.Future[T]:
+def _resolved[T](reply: T) -> asyncio.Future[T]:
     """Return a future for a reply that need not wait."""
     future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
     future.set_result(reply)

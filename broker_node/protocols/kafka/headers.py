@@ -7,8 +7,6 @@
 KEY, NAME and VALUE have the percent-encoding of URLs.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 from urllib.parse import unquote_to_bytes

@@ -5,8 +5,6 @@ follows the fields of `ProduceRequest` as they arrive, and builds a smaller requ
 batch that does not fit has only its header. batches.py refuses such a batch with MESSAGE_TOO_LARGE.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

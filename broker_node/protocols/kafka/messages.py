@@ -12,11 +12,9 @@ asking. Two rules come from the clients:
   again with a version of the list.
 """
 
-from __future__ import annotations
-
 import struct
 from enum import IntEnum
-from typing import Annotated, Any, Final, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, NamedTuple
 
 from broker_node.protocols.kafka.codec import (
     NO_TAGS,
@@ -33,8 +31,6 @@ from broker_node.protocols.kafka.codec import (
     decode,
     encode,
 )
-
-T = TypeVar("T")
 
 NO_EPOCH: Final = -1  # of a leader; clients then do not compare epochs
 _NO_OPERATIONS: Final = -(1 << 31)  # The reply does not say what the client may do.
@@ -717,7 +713,7 @@ def encode_reply(request: Request, reply: tuple[Any, ...]) -> bytes:
     return _REPLY.pack(_NUMBER_BYTES + len(body), request.number) + body
 
 
-def decode_reply(request: Request, kind: type[T], frame: bytes) -> T:
+def decode_reply[T](request: Request, kind: type[T], frame: bytes) -> T:
     """Read a result of `encode_reply`. Raises ProtocolError."""
     data = Input(frame)
     data.take(_REPLY.size + len(_reply_start(request)))

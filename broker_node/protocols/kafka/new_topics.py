@@ -5,8 +5,6 @@ because clients expect a topic in the list of topics, and because a public mailb
 such as `test-topic` or `Orders` with each --naming.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

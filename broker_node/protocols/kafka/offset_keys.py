@@ -9,8 +9,6 @@ an LMDB key. If the group has a user, the first four bytes are a digest of the u
 groups of a user are one range.
 """
 
-from __future__ import annotations
-
 import struct
 from hashlib import blake2b
 from typing import Final

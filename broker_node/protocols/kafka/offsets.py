@@ -5,8 +5,6 @@ Besides its offsets, each group has one row with its last `_Use`. These rows lis
 slot, for their limits and for `delete_unused`. offset_keys.py has the keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from hashlib import blake2b

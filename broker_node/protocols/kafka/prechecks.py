@@ -4,8 +4,6 @@ A producer gets one result for its whole batch, but each record is a SEND of its
 admit nothing, and each SEND checks again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

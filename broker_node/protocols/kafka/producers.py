@@ -11,8 +11,6 @@ Other clients run between the steps, so a batch is not atomic. If it fails halfw
 idempotent producer repeats it, and the ids from sequences.py keep records from being stored twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

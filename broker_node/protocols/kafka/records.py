@@ -4,8 +4,6 @@ A batch consists of `_START`, a checksum, `_BATCH` and the records. Each record 
 its time as differences from those of the first. batches.py reads the same format.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from collections.abc import Sequence

@@ -14,8 +14,6 @@ gets a retryable NOT_LEADER_OR_FOLLOWER or NOT_COORDINATOR. Clients still see al
 posing as one would mean splitting each Fetch and merging long polls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

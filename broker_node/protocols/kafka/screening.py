@@ -4,8 +4,6 @@ A producer gets one result for its whole batch, so a rejection must leave no rec
 SEND then applies the policy again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -17,8 +17,6 @@ a day must start at sequence 0.
 See docs/design/protocols.md#kafka.
 """
 
-from __future__ import annotations
-
 import secrets
 from typing import Final
 

@@ -8,8 +8,6 @@ Three limits protect the broker:
     hold               the bytes of all requests and replies in memory
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

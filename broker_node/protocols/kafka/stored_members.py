@@ -8,8 +8,6 @@ Storing every generation would also cover crashes, but a restored backup would t
 that are long gone.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -5,8 +5,6 @@ Otherwise it is the full name of the mailbox `orders`. Both are in the tenant, a
 afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterable

@@ -6,8 +6,6 @@ and do not fail the request. A Fetch leases and acknowledges nothing, so one tha
 what it has read, and reads again when a record arrives.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable

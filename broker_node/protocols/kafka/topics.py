@@ -9,8 +9,6 @@
 Ids of messages that were deleted or have expired are missing, as in a compacted topic of Kafka.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Sequence

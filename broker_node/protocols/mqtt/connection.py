@@ -9,8 +9,6 @@
 credentials, and revocation.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator

@@ -8,8 +8,6 @@ The conversation opens the session, builds the parts below, and passes each pack
     its queue and its mailboxes     feeds.py -> outbox.py
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Attaches MQTT to a broker. A broker without a port for MQTT clients can lead sessions too."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 

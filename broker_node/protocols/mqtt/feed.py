@@ -14,8 +14,6 @@ higher stamp ends the leases and requests of the older connection, and a lower o
 failed request to return messages is retried before anything later is delivered.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 from enum import Enum, auto

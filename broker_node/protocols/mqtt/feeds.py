@@ -22,8 +22,6 @@ Without users, a stranger can continue a session. So a topic contains an owner t
 connection has sent it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from operator import itemgetter

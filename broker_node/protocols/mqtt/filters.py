@@ -11,8 +11,6 @@ steps, the first three for each portion:
 5. `_begin` to deliver retained messages and those of mailboxes.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@
 A `Done` is called once, at once or later, when the change is durable or has failed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Protocol
 

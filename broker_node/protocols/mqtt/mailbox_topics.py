@@ -12,8 +12,6 @@ feeds.py serves the subscriptions.
 `/new` is a topic level because MQTT 3.1.1 has no subscription options.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from functools import partial

@@ -11,8 +11,6 @@ passed its time by MQTT_ORDER_WAIT_S, or when the line needs too much memory.
 Waiting in memory, and not in the queue, keeps telemetry off the disk.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 

@@ -16,8 +16,6 @@ previous release may deliver it again: the outbox leaves it out. Each due PUBREL
 `Session.released`, which has the value `number * ID_RANGE + packet id`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -4,16 +4,12 @@ A client can have thousands of filters. Processing them at once would block the 
 callers take one portion in each step, and other accounts run in between.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 from broker_node.core import StepQueue
 from mq9.common.base.backoff import next_pause
 from mq9.common.config.limits import MQTT_RETRY_S
-
-T = TypeVar("T")
 
 _PORTION_LEVELS: Final = 600  # of the filters of one step: about 3 ms
 _FILTER_LEVELS: Final = 3  # what a filter costs besides its levels
@@ -25,7 +21,7 @@ def longer(pause_s: float, first_s: float = MQTT_RETRY_S) -> float:
     return next_pause(pause_s, first_s, _PAUSE_FACTOR_MAX * first_s)
 
 
-def portions(items: Iterable[T], pattern_of: Callable[[T], str] = str) -> Iterator[list[T]]:
+def portions[T](items: Iterable[T], pattern_of: Callable[[T], str] = str) -> Iterator[list[T]]:
     """Yield filters in lists that need one step each. No list is empty."""
     portion = []
     levels = 0
@@ -43,7 +39,7 @@ def portions(items: Iterable[T], pattern_of: Callable[[T], str] = str) -> Iterat
 class MqttSteps(StepQueue):
     """The steps of all sessions of a broker."""
 
-    def each(
+    def each[T](
         self,
         account: str,
         parts: Iterator[list[T]],

@@ -5,8 +5,6 @@ takes the same way. receipts.py confirms publications, and mailbox_topics.py sto
 mailboxes.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from broker_node.core import (

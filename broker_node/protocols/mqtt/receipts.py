@@ -11,8 +11,6 @@ The broker takes such repetitions one at a time: otherwise it would store the la
 on each connection, for as long as it refuses the first.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Iterable

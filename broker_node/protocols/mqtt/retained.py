@@ -8,8 +8,6 @@ A page can arrive after a newer live message of one of its subjects. Then the ol
 out: otherwise the client would keep a state that is outdated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial

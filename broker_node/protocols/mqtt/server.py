@@ -4,8 +4,6 @@ The layers are TLS and WebSocket, both optional, and then connection.py. The `Co
 these connections together with those of NATS clients, so that both have the same limits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable

@@ -14,8 +14,6 @@ If the queue of a persistent session gets a message, it is not sent live. It onl
 from here, so that they are repeated until the client confirms them.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import OrderedDict
 from collections.abc import Callable, Sequence

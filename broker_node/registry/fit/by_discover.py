@@ -3,8 +3,6 @@
 This serves a caller that wants no threshold, and a cluster with brokers of release 0.6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

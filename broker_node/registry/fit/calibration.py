@@ -6,8 +6,6 @@ shortened to the share that it has with the default model. What similarity remai
 chance. The default model needs neither correction, and routes best without.
 """
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Final, NamedTuple

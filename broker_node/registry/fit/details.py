@@ -5,8 +5,6 @@ into French" get nearly the same vector. Without these details, such agents woul
 fit, and share each other's work. See `is_equal` and `ranked` in verdicts.py.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 from zlib import crc32

@@ -1,7 +1,5 @@
 """What the engine keeps of a card to score it: the words and the vector rows of each skill."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The types of a query for agents that fit a description, and of its answer. Cheap to import."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 

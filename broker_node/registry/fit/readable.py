@@ -4,8 +4,6 @@ To a model, all texts in a language that it has not learned look alike. Such a r
 near to every card in its language, and reach an arbitrary agent. So only its words are compared.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from typing import Final

@@ -1,7 +1,5 @@
 """On the ranking thread: finds the cards that are nearest to a request, and scores them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final

@@ -16,8 +16,6 @@ Each case with a handicap is closer to unrelated texts than a short English requ
 sentence.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple

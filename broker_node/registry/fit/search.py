@@ -6,8 +6,6 @@ get the request. So a search is repeated if a near card was replaced meanwhile, 
 more depth if further agents may fit. If neither helps, it fails with a retryable error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 

@@ -5,8 +5,6 @@ two cards are compared with each other. There are two signs: the ability of the 
 *extends* that of the gone one, or the model finds them alike.
 """
 
-from __future__ import annotations
-
 from broker_node.registry.fit.query import Evidence, Match
 from broker_node.registry.fit.verdicts import SAME_WORDING_MARGIN, is_alike
 

@@ -15,8 +15,6 @@ request words (details.py). Scores alone would not do, because an ambiguous requ
 to agents that cannot replace each other.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 import struct

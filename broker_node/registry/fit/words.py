@@ -6,8 +6,6 @@ same for two agents and for thousands, on every broker, and whatever agents are 
 Frequencies among three agents would mean nothing, and brokers would have to exchange them.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import threading

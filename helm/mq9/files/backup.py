@@ -7,8 +7,6 @@ In a cluster, these commands copy the same moment, as with `mq9 cluster backup`.
 that has this file is complete. A pod that is down is left out, if the others have all its data.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -3,8 +3,6 @@
 Arguments: the command with which the operator runs mq9 in the cluster, and the names of these brokers.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 Without access to Kubernetes, the chart cannot read the values that a release has. So it renders the Secrets without them.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import json

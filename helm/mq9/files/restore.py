@@ -4,8 +4,6 @@ Arguments: the name of the first pod, the URL of the backup, and more options of
 a first broker that has lost its volume gets newer data from the other brokers.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

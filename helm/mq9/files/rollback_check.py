@@ -3,8 +3,6 @@
 A rollback also repairs a release that is down. So only a reply of a node can stop it.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import socket

@@ -1,7 +1,5 @@
 """`mq9 a2a`: the gateway that gives A2A clients an HTTP address for agents with only a mailbox."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import os

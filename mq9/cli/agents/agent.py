@@ -4,8 +4,6 @@ This module declares all verbs. The longer ones continue in `agent_files.py` and
 (`load`, `import`), `agent_route.py`, `agent_show.py` and `signing.py`.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Awaitable, Callable

@@ -5,8 +5,6 @@ definition does not stop the others. It is reported with its *place*: the file o
 or the number of the definition.
 """
 
-from __future__ import annotations
-
 import os
 import zlib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Reads the agents for `mq9 agent ls` from all pages of AGENT.DISCOVER."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from mq9.client.data.message import Agents

@@ -6,8 +6,6 @@ agent that came from a URL. A registration names its source in `source_url`, or 
 a file or folder.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Adds pauses to the updates of `mq9 agent watch`, because the registry does not know them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any, Final

@@ -5,8 +5,6 @@ the choice of the broker with the *labels*, which name the expected agents. A re
 label expects a refusal.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter, defaultdict
 from difflib import get_close_matches

@@ -1,7 +1,5 @@
 """`mq9 agent show`: the card of one agent, and the state of its mailbox."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 

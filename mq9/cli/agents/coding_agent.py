@@ -4,8 +4,6 @@ A coding agent uses mq9 as an MCP server. Its hooks run `mq9 inbox --hook`, whos
 model of new messages.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Converts words of the command line to durations, times, headers and payloads."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -1,7 +1,5 @@
 """Commands that act on several items: a failure of one item does not stop the others."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The options with which the broker chooses the recipient."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import click

@@ -8,8 +8,6 @@ of `Session`. The function can be synchronous or a coroutine. If it raises an `M
 command prints it, and exits with the code from `exits.py`.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import sys

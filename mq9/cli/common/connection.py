@@ -10,8 +10,6 @@ The first of these that has a value counts:
 5. the default
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The verbs `pause` and `resume`, which `mq9 mailbox` and `mq9 agent` share."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import click

@@ -1,7 +1,5 @@
 """The exit codes of the commands."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from mq9.errors import Forbidden, Mq9Error, NotFound, RequestTimeout, UnavailableError

@@ -3,8 +3,6 @@
 docs/build/web.md is the manual.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

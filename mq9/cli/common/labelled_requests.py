@@ -7,8 +7,6 @@ above the header, empty rows and repeated headers. An error in a row names its l
 `policy_examples.py` reads texts and their topics in the same way, with another `Schema`.
 """
 
-from __future__ import annotations
-
 import csv
 import json
 import os

@@ -4,8 +4,6 @@ Without --type, a receiver gets a *record*, which is a JSON object or array, as 
 other line as a text. So a damaged record would arrive as a text, and is refused here.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any, Final, NoReturn

@@ -1,7 +1,5 @@
 """Lists of mailboxes for the commands that need more than one."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from typing import TYPE_CHECKING, Annotated, Any, Final
 

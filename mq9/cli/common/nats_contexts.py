@@ -1,7 +1,5 @@
 """Reads the contexts of the NATS command line: the JSON files that `nats context add` writes."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -4,8 +4,6 @@ The command sends a proof for one connection, and never the key. A command that 
 below does not use it. Workers and gateways must stay out, because they act for other people.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping, Sequence

@@ -3,8 +3,6 @@
 Such commands connect only to the hosts in this URL, and send none of its credentials.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

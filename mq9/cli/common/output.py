@@ -8,8 +8,6 @@ Other clients choose many of these texts, for example descriptions of agents. So
 usually prints to a terminal. Only `--raw` prints payloads unchanged, and only to a pipe or a file.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import sys

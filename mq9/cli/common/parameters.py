@@ -7,8 +7,6 @@ is the integer option `--count` or `-n` with the default 10. The type is that of
 after the parameter: `from_id` is `--from-id`.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from functools import cache

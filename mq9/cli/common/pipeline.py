@@ -1,18 +1,14 @@
 """Runs many requests at the same time, up to a limit."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 from mq9.common.config.bounds import internal_bound
-
-Item = TypeVar("Item")
 
 WINDOW: Final = internal_bound("cli.pipeline.window", 256)  # lines that are sent at the same time
 
 
-async def pipelined(
+async def pipelined[Item](
     items: AsyncIterator[Item], work: Callable[[Item], Awaitable[None]], window: int
 ) -> None:
     """Call `work` for every item, for up to `window` items at a time.
@@ -40,7 +36,7 @@ async def pipelined(
         await asyncio.gather(*workers, return_exceptions=True)
 
 
-async def async_iterator(items: Iterable[Item]) -> AsyncIterator[Item]:
+async def async_iterator[Item](items: Iterable[Item]) -> AsyncIterator[Item]:
     """Yield the items of a collection, for `pipelined`."""
     for item in items:
         yield item

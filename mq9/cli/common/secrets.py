@@ -8,8 +8,6 @@ Windows cannot replace a process: its `exec` starts another one, and exits with 
 secret moves to the environment of the same process, and stays in its command line.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

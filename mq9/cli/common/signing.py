@@ -7,8 +7,6 @@ A key file is JSON, with JWKs or key sets, or it is text. Text can have PEM bloc
 line, such as those of SSH and did:key, with explanations between them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -10,8 +10,6 @@ The first chunk, the *beginning*, decides about the encoding and the line ends. 
 moment for more bytes if it is short.
 """
 
-from __future__ import annotations
-
 import codecs
 import json
 import os

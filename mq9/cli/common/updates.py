@@ -1,7 +1,5 @@
 """Prints the updates of `mq9 agent watch` and `mq9 mailbox watch`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress

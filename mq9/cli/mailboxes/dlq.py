@@ -4,8 +4,6 @@ A *dead letter* is a message whose header `mq9-dead-letter-from` names its *orig
 select letters with QUERY, which changes nothing. `redrive.py` returns the selected ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Finds out what has become of dead letters and quarantined messages, and who has acted on them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import batched
 from typing import TYPE_CHECKING, Final

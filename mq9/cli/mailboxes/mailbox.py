@@ -1,7 +1,5 @@
 """`mq9 mailbox`: creates, changes, lists, describes and removes mailboxes."""
 
-from __future__ import annotations
-
 import math
 import sys
 from contextlib import aclosing

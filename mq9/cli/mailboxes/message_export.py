@@ -4,8 +4,6 @@ An export reads without a consumer group, and opens no sealed message. `message_
 lines for an import.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from mq9.cli.common import output

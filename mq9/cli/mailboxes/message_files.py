@@ -5,8 +5,6 @@ parts stay as the broker has them, so that a sealed file needs no key. In a dire
 are `ID.NUMBER`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re

@@ -5,8 +5,6 @@ once, and further runs follow while the broker stores the first one. A repeated 
 same idempotency ids (`message_lines.py`), so that the broker stores only what is missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

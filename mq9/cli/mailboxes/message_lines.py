@@ -4,8 +4,6 @@ The line comes from `--json` or `mq9 mailbox export`, or a person has written it
 its payload and its options. Of a delay and a time to live, it keeps what remains.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import time

@@ -10,8 +10,6 @@ leases of the letters that it skips, so that FETCH continues after them, and rel
 docs/design/redrive.md has the rules. The console does the same in redrive.js.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator
 from contextlib import suppress

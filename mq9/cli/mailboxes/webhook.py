@@ -1,7 +1,5 @@
 """`mq9 webhook`: sets, shows and removes the URL that a mailbox calls for work or for questions."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final
 
 import click

@@ -1,7 +1,5 @@
 """`mq9 ack` and `mq9 delete`: acknowledge, return and delete messages."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import click

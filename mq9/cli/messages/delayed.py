@@ -1,7 +1,5 @@
 """`mq9 delayed`: cancels and moves messages that are not due yet."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Annotated

@@ -1,7 +1,5 @@
 """`mq9 fetch` and `mq9 query`: read messages of a mailbox."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import Annotated, Any

@@ -5,8 +5,6 @@ their messages and errors into one queue. A reader continues, and acknowledges i
 when the message is printed. So the queue has at most one message of each mailbox.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress

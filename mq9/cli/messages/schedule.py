@@ -1,7 +1,5 @@
 """`mq9 schedule`: lets a mailbox store a message at given times, and shows the next ones."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Any
 
 import click

@@ -1,7 +1,5 @@
 """`mq9 send`: sends messages to a mailbox. `mq9 task` and `mq9 schedule` share its options."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated

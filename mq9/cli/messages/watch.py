@@ -9,8 +9,6 @@ printing it. With a push, the broker would count it as acknowledged earlier, and
 lose the message if the terminal closes too early.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Annotated, Any, Final

@@ -1,7 +1,5 @@
 """`mq9 stream` and `mq9 bucket`: show and remove the streams and buckets of JetStream clients."""
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import TYPE_CHECKING, Annotated, Any, Final

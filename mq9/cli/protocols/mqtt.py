@@ -4,8 +4,6 @@ The broker stores the queue of each session as a mailbox. The commands find it w
 then address it by its id, as `$mailboxes.ID`. Several users can have the same client id.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Annotated, Any, Final

@@ -4,8 +4,6 @@ The source files are those of all modules that appear after the `FunctionSource`
 installed packages. After a failed import, the files of its traceback count too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import sysconfig

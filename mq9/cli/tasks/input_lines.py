@@ -1,7 +1,5 @@
 """Reads the file of `mq9 task submit-many`, in which each line is the input of one task."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -3,8 +3,6 @@
 A client does not send an answer whose question it finds closed, so no error of the broker says it.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from mq9.cli.tasks.task_show import answer_text

@@ -5,8 +5,6 @@ process and exits with 0 at once, so a shell or a service manager would lose the
 first process stays as the parent of each later one, and exits with the code of the last.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

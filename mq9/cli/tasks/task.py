@@ -13,8 +13,6 @@ The other verbs have modules of their own:
 `task_values.py`, `task_steps.py` and `task_pause.py` make the texts that they share.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import time

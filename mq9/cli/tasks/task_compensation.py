@@ -1,7 +1,5 @@
 """`mq9 task compensate` and `waive`, and the texts about a compensation that has not succeeded."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

@@ -4,8 +4,6 @@ A task pauses if the code of a worker makes another call than the one that its j
 It continues with matching code, or after a decision about this call.
 """
 
-from __future__ import annotations
-
 import shlex
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote

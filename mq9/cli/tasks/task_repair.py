@@ -7,8 +7,6 @@ these tasks first, and the command asks for confirmation and changes only them
 (`_change_confirmed`).
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence

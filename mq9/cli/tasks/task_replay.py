@@ -1,7 +1,5 @@
 """`mq9 task replay`: checks new code against the journals of open tasks, before a deployment."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import click

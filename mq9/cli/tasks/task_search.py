@@ -1,7 +1,5 @@
 """The filters that the commands of `mq9 task` share, and `mq9 task count`."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence

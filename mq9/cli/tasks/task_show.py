@@ -4,8 +4,6 @@ The output has up to five sections: a summary with the open questions, the attem
 subtasks, the timeline of events and steps, and the commands that repair the task.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from heapq import merge

@@ -5,8 +5,6 @@ and represents a signal as a step of the kind ARRIVAL. The commands put these st
 events with `place_of_step` and `place_of_event`, and `StepLines` formats them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from enum import IntEnum, auto
 from heapq import merge

@@ -1,7 +1,5 @@
 """`mq9 task stream`: prints the live output of a task as its worker produces it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 

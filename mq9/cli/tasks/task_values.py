@@ -1,7 +1,5 @@
 """Converts the values of tasks: inputs and results to text or JSON, and words to typed answers."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ The command waits for the events of the task. No event reports a new step, or a 
 task waits, so a background task polls for these.
 """
 
-from __future__ import annotations
-
 import sys
 from bisect import bisect
 from collections.abc import AsyncIterator, Awaitable, Callable

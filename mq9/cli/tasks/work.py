@@ -4,8 +4,6 @@ To load changed code, the command finishes its tasks, and replaces its process, 
 cannot reload modules reliably.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import sys

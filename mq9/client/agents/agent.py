@@ -4,8 +4,6 @@ async with client.agent("translator", "Translates French contracts into English"
     await me.work(translate)
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging
@@ -58,7 +56,7 @@ class Agent:
 
     def __init__(
         self,
-        client: AgentHost,
+        client: "AgentHost",  # noqa: UP037  # for `inspect.signature`
         name: str,
         description: str,
         *,

@@ -3,8 +3,6 @@
 docs/design/routing.md#addresses has the rules and their reasons.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING, Final
 

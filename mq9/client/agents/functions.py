@@ -9,8 +9,6 @@ asyncio task or a thread becomes an ordinary one here. Only Ctrl-C passes, which
 the main thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import inspect

@@ -1,7 +1,5 @@
 """What an agent needs of the client that runs it."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable
 from typing import Any, Unpack

@@ -4,8 +4,6 @@ This is only a cache. The broker has the waits of a parked run, so an evicted ru
 its task continues with a replay.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any, Final, NamedTuple

@@ -3,8 +3,6 @@
 The check executes no step, and changes nothing in the broker.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Final

@@ -28,8 +28,6 @@ The text of an exception can contain a part of the message. So for a sealed mess
 the log get only the name of its class.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

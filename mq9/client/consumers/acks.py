@@ -13,8 +13,6 @@ All of this runs on the background thread, except `wake`. So finished messages a
 if the next one blocks the event loop of the program.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable

@@ -23,8 +23,6 @@ The last FETCH is normally left to finish. If it were cancelled, it could lease 
 worker gets. Unhandled messages are returned after it, because it would get them again at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -37,7 +35,7 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypedDict, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypedDict, Unpack
 
 import anyio
 
@@ -79,7 +77,6 @@ NEXT_ATTEMPT_DELAY_S: Final = 0.2
 # A cancelled function has this time to clean up, for example to roll back a transaction.
 CLEAN_UP_S: Final = 2.0
 
-Result = TypeVar("Result")
 
 # The consumer whose function the current task or thread runs.
 _running_for: ContextVar[Consumer | None] = ContextVar("running_for", default=None)
@@ -202,7 +199,7 @@ class Consumer:
     def __init__(
         self,
         client: CommandClient,
-        read: Callable[[], Reading],
+        read: "Callable[[], Reading]",  # noqa: UP037  # for `inspect.signature`
         mail_address: str,
         options: ConsumeOptions,
         function: Work | None,
@@ -849,7 +846,9 @@ class Consumer:
         with self._inflight.lock:
             return None if self._inflight.is_replaced(message) else self.lease_of(message.msg_id)
 
-    def _end_attempt(self, message: Message, end: Callable[[int, float], Result]) -> Result | None:
+    def _end_attempt[Result](
+        self, message: Message, end: Callable[[int, float], Result]
+    ) -> Result | None:
         """Apply `end`, a method of `InflightMessages`, unless a later attempt has the message."""
         with self._inflight.lock:
             if self._inflight.is_replaced(message):

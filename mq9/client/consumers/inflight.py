@@ -42,8 +42,6 @@ thread does everything else. A lock protects each method that needs more than on
 dict.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Container, Iterable
 from typing import Final

@@ -10,8 +10,6 @@ The keeper runs on the background thread, so it also renews leases while the pro
 event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -9,8 +9,6 @@ As in termination.py, this happens only in the main thread, and only for signals
 program has no handler of its own.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable, Iterator

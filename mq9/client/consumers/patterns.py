@@ -6,8 +6,6 @@ MAILBOX.MATCH, so the broker keeps no state for a pattern (docs/design/clients.m
 
 # ruff: noqa: SLF001  # a subclass uses the state of its members
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable

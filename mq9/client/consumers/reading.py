@@ -10,8 +10,6 @@ mailbox for the first time. A synchronous client runs on the background thread a
 only one.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 

@@ -12,8 +12,6 @@ All of this runs on the background thread. A message that arrives when the progr
 waiting goes back at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -11,8 +11,6 @@ The client installs the handler when the main thread calls `receive`, and only i
 none of its own.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 from types import FrameType

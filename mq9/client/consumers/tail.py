@@ -6,8 +6,6 @@ without a gap, or the broker confirms that none is missing. Otherwise the tail r
 in order of the ids, until it has caught up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -17,8 +17,6 @@ A program can also leave its loop after SIGTERM, with `break` or an exception. `
 ends it, for every kind of loop.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import atexit

@@ -9,8 +9,6 @@ the arrival of the message:
   would count too.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

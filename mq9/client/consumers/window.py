@@ -23,8 +23,6 @@ error. Then the consumer continues with FETCH until the next reconnect. All of t
 background thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

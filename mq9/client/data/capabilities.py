@@ -3,8 +3,6 @@
 docs/design/routing.md#clients has the contract.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from typing import Any, Final

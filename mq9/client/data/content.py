@@ -6,8 +6,6 @@ parts at a time, and only when the program needs them. So nothing runs in the ba
 stream that the program leaves needs no clean-up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

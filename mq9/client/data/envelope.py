@@ -6,8 +6,6 @@ docs/design/encryption.md#envelope has the format. With sizes in bytes, it is:
     plaintext    signature (64) | the sender's public key (128) | head length (2) | head | body
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from cryptography.exceptions import InvalidSignature, InvalidTag

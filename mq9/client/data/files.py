@@ -6,8 +6,6 @@ looks for references only if the header `mq9-files`, `result_files` of a task, o
 envelope says that there are some.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds the fields that a pydantic model keeps out of its JSON: secret and excluded ones."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from functools import lru_cache

@@ -6,8 +6,6 @@ This module needs the package cryptography, so only a client with keys imports i
 contains a key.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import logging

@@ -4,14 +4,12 @@
 published SDK returns the plain types, and its programs compare and format them and pass them on.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Awaitable, Iterable
 from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 import msgspec
 
@@ -31,8 +29,6 @@ from mq9.protocol.address import public_address
 
 if TYPE_CHECKING:
     from mq9.client.data.sealing import Head
-
-Kind = TypeVar("Kind", bound="Message")
 
 
 class Priority(StrEnum):
@@ -129,7 +125,8 @@ class Message:
     sender: str = ""
     sealed_id: str = ""
     seal_error: str = ""
-    _head: Head | None = field(default=None, repr=False, compare=False)
+    # In quotes, so that `inspect.signature` does not need the class.
+    _head: "Head | None" = field(default=None, repr=False, compare=False)  # noqa: UP037
     _objects: ObjectSource | None = field(default=None, repr=False, compare=False)
     _address: str = field(default="", repr=False, compare=False)
     # a synchronous client has returned it
@@ -313,7 +310,7 @@ class _FinishedMessage(Message, Finished):
     __hash__ = Message.__hash__
 
 
-def _copy(message: Message, kind: type[Kind]) -> Kind:
+def _copy[Kind: Message](message: Message, kind: type[Kind]) -> Kind:
     return kind(*(getattr(message, each.name) for each in fields(message)))
 
 

@@ -4,8 +4,6 @@ A dead letter fails its task, which starts its compensation. So a task that has 
 instead, without a failed attempt. See docs/design/encryption.md#missing-keys.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Any, Final, TypeGuard
 

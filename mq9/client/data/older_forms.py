@@ -6,16 +6,11 @@ The documentation shows only the new forms. `tests/client/test_older_forms.py` r
 all of them.
 """
 
-from __future__ import annotations
-
 import inspect
 import warnings
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, Final, NamedTuple, ParamSpec, TypeVar, cast
-
-Params = ParamSpec("Params")
-Result = TypeVar("Result")
+from typing import Any, Final, NamedTuple, cast
 
 
 class _Argument(NamedTuple):
@@ -39,7 +34,9 @@ _ARGUMENTS: Final = {
 }
 
 
-def accepts_older(*names: str) -> Callable[[Callable[Params, Result]], Callable[Params, Result]]:
+def accepts_older[**Params, Result](
+    *names: str,
+) -> Callable[[Callable[Params, Result]], Callable[Params, Result]]:
     """The method also accepts these older names of its arguments."""
 
     def decorate(method: Callable[Params, Result]) -> Callable[Params, Result]:
@@ -68,7 +65,7 @@ def _rename(arguments: dict[str, Any], older: str, method: str) -> None:
         arguments[new.implied] = True
 
 
-def accepts_handler(
+def accepts_handler[**Params, Result](
     start: Callable[..., Any],
 ) -> Callable[[Callable[Params, Result]], Callable[Params, Result]]:
     """`await client.consume(address, handler)` calls `start`, for a consumer that runs `handler` in

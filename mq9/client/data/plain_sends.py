@@ -3,8 +3,6 @@
 See docs/design/encryption.md#plain-text-from-a-sealed-task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar

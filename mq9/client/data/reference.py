@@ -10,8 +10,6 @@ A value of a program can look the same. So only the header `mq9-object`, or `res
 task, makes it a reference.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from typing import Annotated, Final

@@ -5,8 +5,6 @@ each reader compares this with the place where it has found the envelope. envelo
 cryptography, and docs/design/encryption.md the rules and their reasons.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

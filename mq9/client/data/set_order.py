@@ -4,8 +4,6 @@ A set has another order in each process. A subtask is known by a digest of its p
 in another worker would not find it, and would start it again.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

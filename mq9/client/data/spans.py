@@ -6,8 +6,6 @@ Without OpenTelemetry, the messages that a function sends inherit the trace cont
 that it processes. So a worker without tracing does not split the trace of its caller.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence

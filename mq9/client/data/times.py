@@ -3,8 +3,6 @@
 No IO.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta

@@ -15,8 +15,6 @@ objects. Sets become sorted lists and bytes become base64, with a DeprecationWar
 receiver gets another type. All others raise INVALID_REQUEST, with the place of the value.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import secrets

@@ -11,8 +11,6 @@ no base64, but the headers of each message. Measured time per message, in micros
 So the client requests JSON for small messages and a stream for large ones: see `ReplyForm`.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import itertools

@@ -6,8 +6,6 @@ their code would judge differently: the task may have acted on an accepted answe
 rejected one. snapshots.py says how an answer reaches the next run.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 from collections.abc import Callable

@@ -3,21 +3,16 @@
 They are arguments that do not fit its signature, and a missing `await`.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Coroutine
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from mq9.client.runs.task_link import TaskLink, running_task
 from mq9.client.runtime.background import running_loop
 
-Method = TypeVar("Method", bound=Callable[..., Any])
-AsyncMethod = TypeVar("AsyncMethod", bound=Callable[..., Coroutine[Any, Any, Any]])
 
-
-def checked(method: Method) -> Method:
+def checked[Method: Callable[..., Any]](method: Method) -> Method:
     """Let the TypeError for wrong arguments fail the task at once, unless it is caught."""
 
     @wraps(method)
@@ -31,7 +26,9 @@ def checked(method: Method) -> Method:
     return cast("Method", call)
 
 
-def awaited(method: AsyncMethod) -> AsyncMethod:
+def awaited[AsyncMethod: Callable[..., Coroutine[Any, Any, Any]]](
+    method: AsyncMethod,
+) -> AsyncMethod:
     """Like `checked`, and let the run notice if the program drops the coroutine.
 
     The program gets the method's own coroutine, because asyncio and the replay look into it.

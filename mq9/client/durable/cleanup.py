@@ -7,8 +7,6 @@ it learns what the function has passed to `on_abort`. Then it runs these functio
 second task, the last one first.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress

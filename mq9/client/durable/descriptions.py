@@ -21,8 +21,6 @@ A description is a JSON object. `type` names the member of a union, and `class` 
 What the type does not declare stays as JSON makes it, as does the result of a step without a type.
 """
 
-from __future__ import annotations
-
 from collections import Counter, abc, defaultdict, deque
 from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass

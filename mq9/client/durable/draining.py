@@ -5,8 +5,6 @@ there is one. Without a successor it would stay half done, so the worker continu
 step can be expected to end in time.
 """
 
-from __future__ import annotations
-
 from mq9.client.runs.run import Run
 from mq9.common.config.limits import DRAIN_OTHER_STEP_S_MAX, DRAIN_RESERVE_S
 from mq9.errors import Mq9Error

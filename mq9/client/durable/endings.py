@@ -1,7 +1,5 @@
 """How a part of the journal ends: with a snapshot, a pause, or the end of the function."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterator
 from typing import Any, Final

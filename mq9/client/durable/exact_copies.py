@@ -4,8 +4,6 @@ A large result has many values of few classes. So this compares one level of the
 time, and decides once for each class in it. The loops over the values then run in C.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from datetime import date, datetime, timedelta
 from decimal import Decimal

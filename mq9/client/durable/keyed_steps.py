@@ -7,8 +7,6 @@ keys, and no replay waits for them.
 
 # ruff: noqa: SLF001  # this class is a second interface of RunningTask
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable, Coroutine, Iterator

@@ -4,8 +4,6 @@ The annotations of a framework's tool describe it to a model, and are often loos
 not pause the task, and a missing one must not turn an object into a dict.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any, Final
 

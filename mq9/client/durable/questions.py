@@ -4,8 +4,6 @@ The broker checks choices and JSON types. The worker checks again, because the b
 classes, and cannot read sealed answers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import is_dataclass

@@ -20,8 +20,6 @@ suspended.
 caller, and its snapshot and rows for this agent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -35,8 +33,6 @@ from typing import (
     TYPE_CHECKING,
     Any,
     Final,
-    ParamSpec,
-    TypeVar,
     Unpack,
     overload,
 )
@@ -121,10 +117,6 @@ STEP_THREADS_MAX: Final = 64
 # A shorter replay is cheap. From this many rows on, the broker prefers the previous worker.
 PARK_ROWS_MIN: Final = 50
 
-Params = ParamSpec("Params")
-Item = TypeVar("Item")
-Result = TypeVar("Result")
-
 
 @internal(
     "acknowledge",
@@ -171,7 +163,7 @@ class RunningTask:
         client: CommandClient,
         message: Message,
         lease: Callable[[], Lease | None],
-        reading: Reading | None = None,
+        reading: "Reading | None" = None,  # noqa: UP037  # for `inspect.signature`
         make_room: Callable[[RunningTask], None] | None = None,
     ) -> None:
         """`lease` returns the lease of the message, or None if it has ended.
@@ -216,7 +208,7 @@ class RunningTask:
         self, name: str, function: Callable[..., Any], /, *args: Any, type: Any, **keywords: Any
     ) -> Coroutine[Any, Any, Any]: ...
     @overload
-    def step(
+    def step[Result](
         self,
         name: str,
         function: Callable[..., Awaitable[Result]],
@@ -226,7 +218,7 @@ class RunningTask:
         **keywords: Any,
     ) -> Coroutine[Any, Any, Result]: ...
     @overload
-    def step(
+    def step[Result](
         self,
         name: str,
         function: Callable[..., Result],
@@ -236,7 +228,7 @@ class RunningTask:
         **keywords: Any,
     ) -> Coroutine[Any, Any, Result]: ...
     @overload
-    def step(
+    def step[Result](
         self,
         name: str,
         function: Callable[..., Awaitable[Result]],
@@ -246,7 +238,7 @@ class RunningTask:
         **keywords: Any,
     ) -> Coroutine[Any, Any, Result]: ...
     @overload
-    def step(
+    def step[Result](
         self,
         name: str,
         function: Callable[..., Result],
@@ -256,7 +248,7 @@ class RunningTask:
         **keywords: Any,
     ) -> Coroutine[Any, Any, Result]: ...
     @overload
-    def step(
+    def step[**Params, Result](
         self,
         name: str | StepOptions,
         function: Callable[Params, Awaitable[Result]],
@@ -265,7 +257,7 @@ class RunningTask:
         **keywords: Params.kwargs,
     ) -> Coroutine[Any, Any, Result]: ...
     @overload
-    def step(
+    def step[**Params, Result](
         self,
         name: str | StepOptions,
         function: Callable[Params, Result],
@@ -464,7 +456,7 @@ class RunningTask:
     # --- For the function: explicit forms ---------------------------------------------------------
 
     @awaited
-    async def map(
+    async def map[Item, Result](
         self,
         name: str,
         function: Callable[[Item], Awaitable[Result]],
@@ -486,7 +478,7 @@ class RunningTask:
         return await FanOut(run, plan, on_event_loop(run, function)).all_results()
 
     @checked
-    def as_completed(
+    def as_completed[Item, Result](
         self,
         name: str,
         function: Callable[[Item], Awaitable[Result]],
@@ -602,7 +594,7 @@ class RunningTask:
             return await self._subtasks.submit(mail_address, payload, name, options)
 
     @overload
-    async def call(
+    async def call[Result](
         self,
         mail_address: str,
         payload: Payload,

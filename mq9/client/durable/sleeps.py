@@ -1,7 +1,5 @@
 """A sleep of a task: its row fixes the end, so each run waits for the same time."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

@@ -11,8 +11,6 @@ the step runs. Every other result gets its row, and the task pauses if its type 
     set_fields    for pydantic models with unset fields: see set_fields.py
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import suppress

@@ -12,8 +12,6 @@ TaskFailed. Without `attempts`, the caller gets the exception, also in later run
 the attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextvars

@@ -14,8 +14,6 @@ The description of a `Capability` stands for the address. NO_AGENT is stored lik
 replay takes the same branch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re
@@ -23,7 +21,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
@@ -71,8 +69,6 @@ FIRST_CHECK_S: Final = 0.05
 CHECK_S_MAX: Final = 1.0
 # Each upload of the same file has another id, so a digest of the payload omits it.
 _OBJECT_ID: Final = re.compile(rb'(?<=\{"\$object":\{"id":")[0-9a-f]{32}')
-
-Result = TypeVar("Result")
 
 
 class _Child(NamedTuple):
@@ -455,7 +451,7 @@ class _SubtaskReader(TaskReader):
         self._outcome: dict[str, Any] | None = None
         self._failure: TaskFailed | None = None
 
-    def request(self, send: Callable[[], Awaitable[Result]]) -> Awaitable[Result]:
+    def request[Result](self, send: Callable[[], Awaitable[Result]]) -> Awaitable[Result]:
         """Wait out an outage, which the parent would take for a failure of its child."""
         return self._run.link.outlast(send)
 

@@ -13,8 +13,6 @@ docs/design/frameworks.md#recorded-calls has the reasons.
 
 # ruff: noqa: SLF001  # this class is a further interface of RunningTask
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

@@ -3,8 +3,6 @@
 Each call waits for the event loop of the worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import sys
@@ -28,10 +26,7 @@ from datetime import datetime
 from random import Random
 from typing import (
     Any,
-    Generic,
     NamedTuple,
-    ParamSpec,
-    TypeVar,
     Unpack,
     cast,
     overload,
@@ -69,14 +64,10 @@ from mq9.client.tasks.sync_task import SyncTask, Wait, iterate
 from mq9.client.tasks.task import RetryLater
 from mq9.client.tasks.task_records import Answered, Part
 
-Params = ParamSpec("Params")
-Item = TypeVar("Item")
-Result = TypeVar("Result")
-
 _Call = tuple[Callable[[], Any], "concurrent.futures.Future[Any]"]
 
 
-class _Started(NamedTuple, Generic[Result]):
+class _Started[Result](NamedTuple):
     """A call on the event loop. The last of `branches` is what its thread has received."""
 
     future: concurrent.futures.Future[Result]
@@ -129,13 +120,15 @@ class SyncRunningTask:
         """The `async` task, for a caller that `_is_on_loop`, and so has other types."""
         return self._task
 
-    def _wait(self, work: Coroutine[Any, Any, Result], *, is_durable: bool = True) -> Result:
+    def _wait[Result](
+        self, work: Coroutine[Any, Any, Result], *, is_durable: bool = True
+    ) -> Result:
         """`is_durable`: the call has a recorded outcome, so a form may cancel the thread in it."""
         if self._is_on_loop:
             return work  # type: ignore[return-value]  # see `_is_on_loop`
         return self._outcome(self._start(work, is_durable=is_durable))
 
-    def _start(
+    def _start[Result](
         self, work: Coroutine[Any, Any, Result], *, is_durable: bool = True
     ) -> _Started[Result]:
         block = current_block.get()
@@ -157,7 +150,7 @@ class SyncRunningTask:
 
         return _Started(asyncio.run_coroutine_threadsafe(call(), self._link.loop), branches)
 
-    def _outcome(self, started: _Started[Result]) -> Result:
+    def _outcome[Result](self, started: _Started[Result]) -> Result:
         try:
             return started.future.result()
         except concurrent.futures.CancelledError:
@@ -186,7 +179,7 @@ class SyncRunningTask:
         self, name: str, function: Callable[..., Any], /, *args: Any, type: Any, **keywords: Any
     ) -> Any: ...
     @overload
-    def step(
+    def step[Result](
         self,
         name: str,
         function: Callable[..., Result],
@@ -196,7 +189,7 @@ class SyncRunningTask:
         **keywords: Any,
     ) -> Result: ...
     @overload
-    def step(
+    def step[Result](
         self,
         name: str,
         function: Callable[..., Result],
@@ -206,7 +199,7 @@ class SyncRunningTask:
         **keywords: Any,
     ) -> Result: ...
     @overload
-    def step(
+    def step[**Params, Result](
         self,
         name: str | StepOptions,
         function: Callable[Params, Result],
@@ -299,7 +292,7 @@ class SyncRunningTask:
         )
 
     @checked
-    def map(
+    def map[Item, Result](
         self,
         name: str,
         function: Callable[[Item], Result],
@@ -322,7 +315,7 @@ class SyncRunningTask:
         return self._wait(all_results())
 
     @checked
-    def as_completed(
+    def as_completed[Item, Result](
         self,
         name: str,
         function: Callable[[Item], Result],
@@ -338,7 +331,7 @@ class SyncRunningTask:
         plan = self._plan_threads("as_completed", name, function, items, limit, key)
         return self._completions(plan, function)
 
-    def _plan_threads(
+    def _plan_threads[Item](
         self,
         call: str,
         name: str,
@@ -353,7 +346,7 @@ class SyncRunningTask:
         return plan
 
     @contextmanager
-    def _completions(
+    def _completions[Item, Result](
         self, plan: FanOutPlan[Item], function: Callable[[Item], Result]
     ) -> Iterator[Iterator[tuple[Item, Result]]]:
         def open_form() -> Completions[Item, Result]:
@@ -397,7 +390,7 @@ class SyncRunningTask:
             yield
 
     @contextmanager
-    def _inside(
+    def _inside[Result](
         self, open_form: Callable[[], AbstractAsyncContextManager[Result]]
     ) -> Iterator[Result]:
         """Keep a form open on the event loop while this thread runs its body."""
@@ -517,7 +510,7 @@ class SyncRunningTask:
         return _SyncSubtask(self._wait, child) if isinstance(child, Subtask) else child
 
     @overload
-    def call(
+    def call[Result](
         self,
         mail_address: str,
         payload: Payload,

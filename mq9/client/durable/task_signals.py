@@ -4,8 +4,6 @@ A row records which signal a call has *taken*, so a replay gives it the same one
 cancels the call, its signal is free again, so an abandoned wait cannot swallow a signal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

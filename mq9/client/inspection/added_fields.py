@@ -1,7 +1,5 @@
 """The forms that an input had before a release added fields to its classes. No IO."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import Any, Final

@@ -5,8 +5,6 @@ are conveniences for what the source shows; no approval depends on them.
 docs/design/frameworks.md#approvals has the reasons.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -5,8 +5,6 @@ programs that rely on it, and any use that it does not know gets a refusal as a 
 docs/design/frameworks.md#approvals has the reasons.
 """
 
-from __future__ import annotations
-
 import ast
 import linecache
 import sys

@@ -12,8 +12,6 @@ a branch shows when its I/O ends, because the event loop then queues it. That al
 lockstep, since it can be a background task. But its next call is not prompt.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final, Protocol
 

@@ -3,8 +3,6 @@
 An example is the refunds after a `gather` that has returned the error.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Container
 from typing import Any

@@ -3,8 +3,6 @@
 All deadlines are in the time of the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

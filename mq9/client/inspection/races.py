@@ -8,8 +8,6 @@ A branch can act on a race of its own branches too. Its changed argument must no
 item.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from concurrent.futures import Future

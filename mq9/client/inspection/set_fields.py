@@ -5,8 +5,6 @@ with `model_dump(exclude_unset=True)` would then overwrite data with defaults. T
 an entry `[path, names]` for each model with an unset field. Release 0.7 ignores these entries.
 """
 
-from __future__ import annotations
-
 from collections import abc, deque
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, get_args

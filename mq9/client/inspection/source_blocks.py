@@ -1,7 +1,5 @@
 """Finds in the source of a frame the `with` and `try` statements around its current line."""
 
-from __future__ import annotations
-
 import ast
 import linecache
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 The call graphs of asyncio lack the timeouts, queues and locks that a replay must know.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

@@ -8,8 +8,6 @@ The selection and the order of captured values are frozen, because journals of r
 their digest, and workers of that release compute it after a rollback.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 from collections.abc import Callable, Iterator

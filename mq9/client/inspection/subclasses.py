@@ -4,8 +4,6 @@ Such a row has a *part* for each object whose class derives from the declared on
 result, the name of its class, and its JSON. No IO.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import is_dataclass
 from typing import Any

@@ -8,8 +8,6 @@ of a `calls` row has these fields:
     ended        the calls whose deadlines belonged to that timeout
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from itertools import islice

@@ -1,7 +1,5 @@
 """Finds in the stacks of tasks the timeout of asyncio that limits a call."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """A call of the present run, and the ways in which it can differ from the journal. No IO."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Finds the class for a stored name, and tells the classes of a program from library classes."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

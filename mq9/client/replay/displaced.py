@@ -5,8 +5,6 @@ the record can still come, for example after a release has inserted a call befor
 arguments is a token, it is not equal to its record either, and would run again.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ This module decides nothing: matching.py says which lookup counts when. Each tab
 first use, so a first run builds none, and a replay without differences builds one.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import cached_property

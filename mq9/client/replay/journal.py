@@ -6,8 +6,6 @@ of format 1 have no events, so their records are derived from the rows themselve
 docs/design/replay.md#journal describes the format.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, Final
 

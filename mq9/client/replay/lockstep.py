@@ -9,8 +9,6 @@ So one fan-out in threads does not affect the fan-outs after it. But the functio
 branch came first. Whatever can depend on that needs an order that was *never* lost.
 """
 
-from __future__ import annotations
-
 from mq9.client.replay.calls import Call
 from mq9.client.replay.journal import Journal, Record
 

@@ -26,8 +26,6 @@ Each method can raise Mismatch, which pauses the task. sdk/conformance/vectors/r
 scenarios that all clients share.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Sequence

@@ -13,8 +13,6 @@ Together the rules keep one invariant: a record goes only to the call that has m
 call never runs again. docs/design/replay.md#matching has the reasons, and the limits.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Mapping

@@ -4,8 +4,6 @@ A *notice* is a `warning` row that names a call and its safe form. Unlike a mism
 outcome and pauses no worker, not even a strict one. `Run.notify` stores it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ or a timestamp does. One record cannot show which reason applies, but several ca
 tells them apart. Each question takes constant time for a call, after one pass over the records.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Collection, Sequence
 

@@ -8,8 +8,6 @@ A prompt can differ because it has the time, or because it is about another item
 counts only if nothing suggests another item, or if the task has relied on the record.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable

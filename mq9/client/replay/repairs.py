@@ -7,8 +7,6 @@ fan-out that have changed in the same way, and for no other call. Each question 
 own.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Describes for people how a replay differs from its journal."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from mq9.client.replay.calls import (

@@ -7,8 +7,6 @@ only if a later call has succeeded: the function may have refunded the order. Al
 after a fallback has paid by wallet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from mq9.client.replay.calls import Call, record_of

@@ -5,8 +5,6 @@ when the function needs more of it than the journal has. Exceptions often refer 
 clients, which have credentials. So of a library's object, only a few known attributes are stored.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections import Counter, OrderedDict, deque

@@ -5,8 +5,6 @@ reply to its first write, which therefore has an `order`. Some brokers keep that
 the worker omits it from all later rows. docs/design/replay.md#older-brokers has the rules.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from mq9.client.replay.journal import (

@@ -6,8 +6,6 @@ reply is a success in the first case, and DELIVERY_LOST in the second one. An AC
 it has a final reply, also if the program repeats the call after a timeout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final

@@ -11,14 +11,12 @@ Earlier releases made the address from the name: `payment.agent` for "Payment Ag
 still finds an agent by such an address, with a warning.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, Final, cast
 
 from mq9.client.data.message import Capability
 from mq9.client.data.older_forms import warn
@@ -30,10 +28,9 @@ from mq9.protocol.agent_names import address_of, dead_letter_address, owner_toke
 if TYPE_CHECKING:
     from mq9.client.requests.commands import CommandClient
 
-Params = ParamSpec("Params")
-Result = TypeVar("Result")
-Owner = TypeVar("Owner", bound="CommandClient")
-Command = Callable[Concatenate[Owner, Params], Coroutine[Any, Any, Result]]
+type Command[Owner, **Params, Result] = Callable[
+    Concatenate[Owner, Params], Coroutine[Any, Any, Result]
+]
 _Lookup = tuple[asyncio.AbstractEventLoop, str, float | None]  # with the text and the timeout
 
 AGENTS_MAX: Final = 100  # results of the search for an address of an earlier release
@@ -130,7 +127,9 @@ async def _request_address(
     return text if "@" in text and "@" not in address else address
 
 
-def finds_agent(method: Command[Owner, Params, Result]) -> Command[Owner, Params, Result]:
+def finds_agent[Owner: CommandClient, **Params, Result](
+    method: Command[Owner, Params, Result],
+) -> Command[Owner, Params, Result]:
     """Let a method accept the name or public address of an agent as its `mail_address`.
 
     The most frequent methods, `post` and `command`, save this wrapper's call by using `find_agent`

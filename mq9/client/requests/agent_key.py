@@ -3,8 +3,6 @@
 docs/design/routing.md#addresses describes which key counts.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import secrets

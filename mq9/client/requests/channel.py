@@ -4,8 +4,6 @@ It provides deadlines, addresses, the connection, and the decoding of messages. 
 for an agent by its name.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Coroutine, Mapping
 from functools import partial

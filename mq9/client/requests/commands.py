@@ -6,13 +6,11 @@ rejects a request, the call raises the exception of the error code (mq9.errors).
 records of message.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Final, Unpack
 
 import msgspec
 
@@ -103,7 +101,6 @@ if TYPE_CHECKING:
 TIMEOUT_S: Final = 5.0
 FETCH_WAIT_S: Final = 0.5
 
-Result = TypeVar("Result")
 EncodedMessage = tuple[bytes, dict[str, str]]  # as `encode_message` returns it
 
 

@@ -1,7 +1,5 @@
 """MAILBOX.CREATE, for the options of a program and for the defaults of the library."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """What a registration declares for routing: docs/design/routing.md#declarations."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Mapping

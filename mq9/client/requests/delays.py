@@ -1,7 +1,5 @@
 """The commands for messages that are not due yet. docs/reference/scheduling.md has the rules."""
 
-from __future__ import annotations
-
 from mq9.client.data.message import Receipt
 from mq9.client.data.times import Duration, Moment, due_fields
 from mq9.client.data.wire import check_mailbox

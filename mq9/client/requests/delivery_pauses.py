@@ -1,7 +1,5 @@
 """The commands that pause and resume the deliveries of a mailbox or an agent."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from mq9.client.data.times import Duration, moment_s, seconds

@@ -9,8 +9,6 @@ loop of the program. If the loop hangs although no function runs, its agents rep
 unavailable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -6,8 +6,6 @@ do not block the others. It does not expire during an outage, or all requests wo
 when the connection returns.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator

@@ -6,8 +6,6 @@ transfer begins with one part, and uses PARTS_IN_FLIGHT only while rounds are qu
 renewals and heartbeats still get through a slow link. This also bounds the memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib
@@ -21,7 +19,7 @@ from contextlib import asynccontextmanager
 from copy import copy
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -62,7 +60,6 @@ FILES_MAX: Final = 32  # in one value; the limit of the broker
 # If a full round would take longer than this, it would delay the renewals of leases.
 SLOW_S: Final = 1.0
 
-Result = TypeVar("Result")
 Put = Callable[[bytes, dict[str, str]], Awaitable[None]]  # stores one part with these headers
 
 
@@ -396,7 +393,7 @@ def _check_size(size: int) -> None:
         )
 
 
-async def all_results(calls: Iterable[Awaitable[Result]]) -> list[Result]:
+async def all_results[Result](calls: Iterable[Awaitable[Result]]) -> list[Result]:
     """Run calls at the same time, and wait for all. Raises the first error in their order."""
     results: list[Result] = []
     for result in await asyncio.gather(*calls, return_exceptions=True):

@@ -6,8 +6,6 @@ agent key again (agent_addresses.py). If that is impossible, it keeps the token 
 removed.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 

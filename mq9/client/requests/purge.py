@@ -1,7 +1,5 @@
 """Reports and removes what fills a mailbox unseen by readers. For the command line and Celery."""
 
-from __future__ import annotations
-
 import msgspec
 
 from mq9.client.data.message import MailboxInfo

@@ -1,7 +1,5 @@
 """Reads stored messages with QUERY, page after page; see docs/design/clients.md#paging."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple, TypedDict
 

@@ -1,7 +1,5 @@
 """The commands that watch agents and public mailboxes, and that exclude agents from routing."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

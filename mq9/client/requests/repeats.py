@@ -5,8 +5,6 @@ that a program can repeat a failed step. But if two tasks of the program call `f
 both get the same messages, and do the work twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 docs/reference/scheduling.md has the rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta, tzinfo
 from typing import Any, Final, Unpack, cast

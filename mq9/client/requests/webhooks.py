@@ -3,8 +3,6 @@
 docs/reference/scheduling.md has the rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -14,8 +14,6 @@ If the journal expects a call that does not come, the replay *stalls*; see `_on_
 docs/design/replay.md#order has the rules.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator

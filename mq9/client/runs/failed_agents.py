@@ -7,8 +7,6 @@ rule has two exceptions, because an agent has no `attempts`, and its first step 
 - The function has started other agents, but nothing has succeeded except their first steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 
 from mq9.client.replay.calls import Call, record_of

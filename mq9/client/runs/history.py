@@ -5,8 +5,6 @@ a sealed task includes its `secret`, so that the broker cannot guess the input.
 docs/design/replay.md#journal has the rules.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections import deque

@@ -5,8 +5,6 @@ in each turn would take most of a replay's time. Comparing bytes is many times f
 input continues from the state of SHA-256 after the blocks that it shares with an earlier one.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from typing import Final, NamedTuple

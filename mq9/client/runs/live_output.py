@@ -11,8 +11,6 @@ Parts are a preview of the result, and must not cost the work. So if the broker 
 not available at the end of the attempt, the client drops them and logs a warning.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

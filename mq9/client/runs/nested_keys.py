@@ -5,8 +5,6 @@ function keep their order, but their arguments can vary, so their key comes from
 calls of its branches have no order, so their key comes from their arguments.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections import defaultdict

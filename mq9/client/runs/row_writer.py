@@ -8,8 +8,6 @@ A row also carries the *events* of the journal since the previous row. Events of
 not be lost with a refused row, so they move to the next one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

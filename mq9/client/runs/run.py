@@ -17,8 +17,6 @@ call on. Only a durable run stores rows, or ends when it only waits: any other r
 work when the task continues. waits.py decides when a run ends. See docs/design/replay.md#runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

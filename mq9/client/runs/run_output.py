@@ -7,8 +7,6 @@ sources again.
 A `Hold` keeps parts in the worker until a guardrail has decided. live_output.py sends the parts.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

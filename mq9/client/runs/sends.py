@@ -11,8 +11,6 @@ In the last case, the message gets a row. The next run calls `send` again, finds
 the message.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from mq9.client.data.capabilities import recipient_name, selection_of

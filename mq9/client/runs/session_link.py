@@ -3,8 +3,6 @@
 docs/design/frameworks.md has the protocol.
 """
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass, field
 from itertools import dropwhile

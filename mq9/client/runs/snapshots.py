@@ -14,8 +14,6 @@ While the task asks, the last question has no answer: the next message supplies 
 moves the answers into rows. Clients of earlier releases know only the first three fields.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ envelope repeats the identity and the events of its row, so the broker cannot mo
 another row, or change the order of outcomes.
 """
 
-from __future__ import annotations
-
 import base64
 import time
 from collections.abc import Sequence

@@ -8,8 +8,6 @@ the message has ended. That also ends the attempt, because a function would take
 outcome of its call, and could do in another way what the call has done already.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import logging
@@ -17,7 +15,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, Final, TypeGuard, TypeVar
+from typing import Any, Final, TypeGuard
 
 import msgspec
 
@@ -49,7 +47,6 @@ REFERENCE_BYTES: Final = 1024  # A smaller snapshot gains nothing as an object.
 SPACE_WAIT_S: Final = 3600
 _FINAL_CODES: Final = ("INVALID_REQUEST", "INVALID_HEADER", "INVALID_ADDRESS", "PAYLOAD_TOO_LARGE")
 
-Result = TypeVar("Result")
 
 # The `RunningTask` of the function that the caller belongs to.
 running_task: ContextVar[Any] = ContextVar("running_task")
@@ -365,7 +362,7 @@ class TaskLink:
             name, (lease.mail_address, task), fields, headers, limit_s
         )
 
-    async def repeat(
+    async def repeat[Result](
         self,
         request: Callable[[Lease], Coroutine[Any, Any, Result]],
         *,
@@ -411,7 +408,7 @@ class TaskLink:
             pauses_s = pauses_s or backoff_s()
             await asyncio.sleep(next(pauses_s))
 
-    async def outlast(self, request: Callable[[], Awaitable[Result]]) -> Result:
+    async def outlast[Result](self, request: Callable[[], Awaitable[Result]]) -> Result:
         """Repeat a request about a subtask or a file while the broker is unavailable.
 
         Unlike in `repeat`, TASK_ENDED concerns another task. After the attempt, the program can

@@ -1,7 +1,5 @@
 """Stores the result of a function: as a value, with its files, or as an object."""
 
-from __future__ import annotations
-
 import inspect
 import io
 from typing import Any

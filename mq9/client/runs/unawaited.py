@@ -5,8 +5,6 @@ run at its next call. A question that the function still holds then can be await
 behind by an exception. So it gets only a notice if it is dropped, like any other call.
 """
 
-from __future__ import annotations
-
 import inspect
 import weakref
 from collections.abc import Coroutine

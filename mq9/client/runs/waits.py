@@ -13,14 +13,12 @@ step, or *waits*. A run ends in three stages:
 If the broker refuses the waits, their branches get the error, and the run continues.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
 
 import msgspec
 
@@ -38,8 +36,6 @@ SETTLE_S: Final = 0.02  # This is enough for a branch to get from one step to th
 BUSY_S_MAX: Final = 900.0  # The function waits for that code.
 BACKGROUND_S_MAX: Final = 60.0  # The code is in a branch that the function does not wait for.
 QUESTION_S_MAX: Final = 10.0  # The caller gets a question only at the end of the run.
-
-Result = TypeVar("Result")
 
 
 class Suspended(BaseException):
@@ -198,7 +194,7 @@ class Waits:
         """Return a block during which the run does not end. Call `enter` directly before it."""
         return _Work(self)
 
-    async def wait(
+    async def wait[Result](
         self,
         wait: Wait,
         outcome: Callable[[], Awaitable[Result]] | None = None,

@@ -20,8 +20,6 @@ this thread would add two thread switches per request, which made requests about
 on a busy machine. Consumers lose nothing, because a whole FETCH crosses threads at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -29,13 +27,11 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from mq9.client.runtime import green
 from mq9.client.runtime.calls import BackgroundLoop
-
-Result = TypeVar("Result")
 
 JOIN_S: Final = 5.0  # the thread ends within milliseconds, unless the machine is very busy
 
@@ -270,12 +266,12 @@ class Signal:
             self._waiters.remove(waiter)
 
 
-async def as_coroutine(work: Awaitable[Result]) -> Result:
+async def as_coroutine[Result](work: Awaitable[Result]) -> Result:
     """Wrap any awaitable, because only a coroutine can be handed to another event loop."""
     return await work
 
 
-async def run_on(
+async def run_on[Result](
     loop: asyncio.AbstractEventLoop,
     work: Coroutine[Any, Any, Result],
     on_unwanted: Callable[[Result], object] | None = None,

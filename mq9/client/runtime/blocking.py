@@ -5,21 +5,16 @@ the call would do nothing. There, the method does its work and returns the resul
 also be awaited, for programs that pass it to `asyncio.run` or `SyncClient.run`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Generator
 from functools import wraps
 from types import MethodType
-from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Protocol, TypeVar, cast
+from typing import Any, Concatenate, NoReturn, Protocol, cast
 
 from mq9.client.runtime.background import acquire, release
 from mq9.client.runtime.calls import Call
 
-Params = ParamSpec("Params")
-Result = TypeVar("Result")
 
-
-def run_in_background(work: Coroutine[Any, Any, Result]) -> Result:
+def run_in_background[Result](work: Coroutine[Any, Any, Result]) -> Result:
     """Run `work` on the background thread, and wait for its result.
 
     The thread stays until then, even if its clients close.
@@ -85,10 +80,7 @@ class Blockable(Protocol):
         """Whether the caller has no `async`, and the work can proceed while it waits."""
 
 
-Owner = TypeVar("Owner", bound=Blockable)
-
-
-class MaybeCoroutine(Coroutine[Any, Any, Result], Generic[Result]):
+class MaybeCoroutine[Result](Coroutine[Any, Any, Result]):
     """A return type for type checkers, which report a plain `Coroutine` that is not awaited."""
 
 
@@ -114,7 +106,7 @@ class _Method:
         return self._method if owner is None else MethodType(self._call, owner)
 
 
-def also_blocking(
+def also_blocking[Owner: Blockable, **Params, Result](
     finish: Callable[[Any], Finished],
 ) -> Callable[
     [Callable[Concatenate[Owner, Params], Coroutine[Any, Any, Result]]],

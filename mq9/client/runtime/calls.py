@@ -3,8 +3,6 @@
 Both also work after monkey patching: see green.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import select
@@ -14,17 +12,15 @@ from concurrent.futures import CancelledError
 from contextvars import ContextVar
 from functools import partial
 from queue import Empty
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from mq9.client.runtime import green
-
-Result = TypeVar("Result")
 
 # The call that has started the current task. It is set only after monkey patching.
 _call: Final[ContextVar[Call[Any] | None]] = ContextVar("call", default=None)
 
 
-class Call(Generic[Result]):
+class Call[Result]:
     """Work that runs on the event loop of another thread, with the context of the caller.
 
     While the caller waits in `result`, it runs the `jobs` that the work hands back to it: see
@@ -99,7 +95,7 @@ class BackgroundLoop(asyncio.SelectorEventLoop):
             partial(green.original("socket", "getaddrinfo"), host, port, **options), None
         )
 
-    def run_in_executor(  # type: ignore[override]  # any arguments
+    def run_in_executor[Result](  # type: ignore[override]  # any arguments
         self, executor: Any, func: Callable[..., Result], *args: Any
     ) -> asyncio.Future[Result]:
         """After monkey patching, let the waiting caller run the function.
@@ -111,7 +107,7 @@ class BackgroundLoop(asyncio.SelectorEventLoop):
             return super().run_in_executor(executor, func, *args)
         return self._run_job(partial(func, *args), _call.get())
 
-    def _run_job(
+    def _run_job[Result](
         self, function: Callable[[], Result], call: Call[Any] | None
     ) -> asyncio.Future[Result]:
         """Run a function in the caller of `call` if that still waits, or else in a new thread."""

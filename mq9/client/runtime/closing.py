@@ -4,8 +4,6 @@ The callers can be on any event loop. The task belongs to none of them, because 
 functions of workers, which can be callers too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextvars import Context

@@ -9,8 +9,6 @@ ordinary lock would stop all greenlets.
 A program can patch at any time, so nothing here is decided at the import.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -25,9 +23,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
 from importlib import import_module
-from typing import Any, Final, Generic, TypeVar
-
-Item = TypeVar("Item")
+from typing import Any, Final
 
 WAIT_S_MAX: Final = 60.0  # without a timer, gevent takes the wait for another thread for a deadlock
 
@@ -148,7 +144,7 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_on_forked)
 
 
-class Handover(Generic[Item]):
+class Handover[Item]:
     """A queue between any threads and greenlets. Signal handlers can use it too."""
 
     __slots__ = ("_items", "_wakes")

@@ -8,20 +8,17 @@ of an object omits them, `help()` says that they are internal, and the site does
 only a metaclass could change it, which would conflict with that of a program's subclass.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 NOTE: Final = "Internal: programs should not use this."
 
-Class = TypeVar("Class", bound=type)
 
 _marked: Final[dict[type, tuple[str, ...]]] = {}
 
 
-def internal(*names: str) -> Callable[[Class], Class]:
+def internal[Class: type](*names: str) -> Callable[[Class], Class]:
     """Return a decorator that marks these methods and attributes of a class as internal."""
 
     def mark(kind: Class) -> Class:

@@ -1,7 +1,5 @@
 """Finds out from the background thread whether the event loops of the program still run."""
 
-from __future__ import annotations
-
 import logging
 import time
 from asyncio import AbstractEventLoop

@@ -4,18 +4,13 @@
 the program. A function that hangs would keep the program alive for ever.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Executor, Future, InvalidStateError
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 from mq9.client.runtime.green import Handover
-
-Params = ParamSpec("Params")
-Result = TypeVar("Result")
 
 _Call = tuple["Future[Any]", Callable[[], Any]]
 
@@ -30,7 +25,7 @@ class FunctionThreads(Executor):
         self._unfinished: set[Future[Any]] = set()
         self._threads = 0
 
-    def submit(
+    def submit[**Params, Result](
         self, function: Callable[Params, Result], /, *args: Params.args, **kwargs: Params.kwargs
     ) -> Future[Result]:
         """Run a function in a thread."""

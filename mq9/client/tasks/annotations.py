@@ -1,7 +1,5 @@
 """Looks through the aliases, unions and metadata of an annotation. No IO."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import UnionType

@@ -1,7 +1,5 @@
 """Sends a corrected input for a task: encoded, uploaded and sealed as `submit` does it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 

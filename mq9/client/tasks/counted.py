@@ -1,7 +1,5 @@
 """Lists the tasks of a bulk operation, so that it changes exactly those that a person confirms."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from itertools import batched

@@ -5,8 +5,6 @@ A *member* is one alternative of an annotation, which has several only if it is 
 converted, as a dict is to a dataclass.
 """
 
-from __future__ import annotations
-
 from collections import abc, deque
 from collections.abc import Callable
 from dataclasses import fields, is_dataclass
@@ -41,10 +39,7 @@ _NONE: Final = type(None)
 _CLASSES_MAX: Final = 1024
 
 
-Result = TypeVar("Result")
-
-
-def cached(function: Callable[[Any], Result]) -> Callable[[Any], Result]:
+def cached[Result](function: Callable[[Any], Result]) -> Callable[[Any], Result]:
     """Cache a function of an annotation. Each item of a large result asks the same questions.
 
     `A | B` equals `B | A`, but JSON that fits both becomes the first member. So the order is part

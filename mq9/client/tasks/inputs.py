@@ -15,8 +15,6 @@ A payload is tried both as text and as JSON, because other NATS clients cannot m
 does not fit, the converter raises TaskFailed.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from contextlib import suppress

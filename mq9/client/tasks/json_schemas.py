@@ -4,8 +4,6 @@ A schema only describes: the converters of inputs.py decide what fits. It is par
 of no snapshot, so it can change while a task waits.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from copy import deepcopy

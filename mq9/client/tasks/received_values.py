@@ -14,8 +14,6 @@ refuse a null. The last four rules apply only after the type has refused the val
 validators come first.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable

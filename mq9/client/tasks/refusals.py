@@ -4,8 +4,6 @@ Code that gets the answer to a question without a type may test it, or use it as
 that is both false and equal to the text is right for either, so nobody needs to know which.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import is_dataclass

@@ -1,7 +1,5 @@
 """Passes the live output of a subtask on to the readers of its parent."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Finds tasks by the ids and tags of their callers, counts them, and changes many at once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from datetime import datetime

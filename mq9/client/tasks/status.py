@@ -1,7 +1,5 @@
 """The status and the events of a task, and the exceptions that stand for its outcomes. No IO."""
 
-from __future__ import annotations
-
 import time
 from datetime import timedelta
 from typing import Any, Final

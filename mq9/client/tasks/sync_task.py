@@ -1,10 +1,8 @@
 """A task for programs and functions without `async`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from typing import Any, Protocol, TypeVar, overload
+from typing import Any, Protocol, overload
 
 from msgspec import UNSET, UnsetType
 
@@ -16,19 +14,17 @@ from mq9.client.tasks.task_records import Attempt, Part, Question, Step, TaskNod
 from mq9.common.config.limits import TOKEN_TTL_S
 from mq9.protocol.repairs import Decision
 
-Result = TypeVar("Result")
-
 
 class Wait(Protocol):
     """Runs a coroutine on an event loop of another thread, and returns its result."""
 
-    def __call__(self, work: Coroutine[Any, Any, Result]) -> Result: ...
+    def __call__[Result](self, work: Coroutine[Any, Any, Result]) -> Result: ...
 
 
 class Runner(Protocol):
     """What a task needs of a `SyncClient`."""
 
-    def run(self, call: Callable[[Any], Coroutine[Any, Any, Result]]) -> Result: ...
+    def run[Result](self, call: Callable[[Any], Coroutine[Any, Any, Result]]) -> Result: ...
 
 
 class SyncTask:
@@ -41,7 +37,7 @@ class SyncTask:
         self._wait: Wait = client if callable(client) else lambda work: client.run(lambda _: work)
         self._task = task
 
-    def run(self, call: Callable[[Task], Coroutine[Any, Any, Result]]) -> Result:
+    def run[Result](self, call: Callable[[Task], Coroutine[Any, Any, Result]]) -> Result:
         """Run `call(task)` on the event loop of the client, and return its result."""
         return self._wait(call(self._task))
 
@@ -50,7 +46,7 @@ class SyncTask:
         return self._wait(self._task.status())
 
     @overload
-    def result(self, *, timeout_s: float | None = None, type: type[Result]) -> Result: ...
+    def result[Result](self, *, timeout_s: float | None = None, type: type[Result]) -> Result: ...
     @overload
     def result(self, *, timeout_s: float | None = None, type: Any = None) -> Any: ...
     def result(
@@ -145,12 +141,12 @@ class SyncTask:
         self._wait(self._task.cancel(reason))
 
 
-def iterate(wait: Wait, items: AsyncIterator[Result]) -> Iterator[Result]:
+def iterate[Result](wait: Wait, items: AsyncIterator[Result]) -> Iterator[Result]:
     """Yield the items of an asynchronous iterator, and block for each."""
     while (item := wait(_next_item(items))) is not None:
         yield item
 
 
-async def _next_item(items: AsyncIterator[Result]) -> Result | None:
+async def _next_item[Result](items: AsyncIterator[Result]) -> Result | None:
     """Return the next item, or None at the end: a future cannot carry StopAsyncIteration."""
     return await anext(items, None)

@@ -8,13 +8,11 @@ TASK.GET and TASK.STREAM follow this, so most operations call `_locate` before t
 command.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final, overload
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -104,8 +102,6 @@ __all__ = [
 ]
 
 EVENTS_MAX: Final = internal_bound("client.task.events", 1000)
-
-Result = TypeVar("Result")
 
 
 @internal("asked", "given_address", "reader")
@@ -203,7 +199,9 @@ class Task:
                 return steps
 
     @overload
-    async def result(self, *, timeout_s: float | None = None, type: type[Result]) -> Result: ...
+    async def result[Result](
+        self, *, timeout_s: float | None = None, type: type[Result]
+    ) -> Result: ...
     @overload
     async def result(self, *, timeout_s: float | None = None, type: Any = None) -> Any: ...
     async def result(

@@ -9,8 +9,6 @@ id of the first message of each task follows from this id and the index. So the 
 exchange the results of two tasks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -5,8 +5,6 @@ result, an event, a question or a part only if the task's agent has sealed it fo
 raises NOT_SEALED otherwise.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -14,7 +12,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -51,8 +49,6 @@ match_own_question: Final = re.compile(r"(?:0{16})?\.([1-9][0-9]{0,15})").fullma
 # A sealed id names the task, the key of its agent, and its first message.
 _match_sealed_id: Final = re.compile(r"([^.]+)\.([0-9a-f]{16})\.([0-9a-f]{32})").fullmatch
 
-Result = TypeVar("Result")
-
 
 class TaskReader:
     """Requests the state of one task, and decodes and decrypts the replies.
@@ -81,7 +77,7 @@ class TaskReader:
         # The sealed questions of subtasks by their ids: what an answer must be sealed for.
         self.askers: dict[str, TaskSeal] = {}
 
-    def request(self, send: Callable[[], Awaitable[Result]]) -> Awaitable[Result]:
+    def request[Result](self, send: Callable[[], Awaitable[Result]]) -> Awaitable[Result]:
         """Send a request about the task. Every request of a `Task` passes this method."""
         return send()
 

@@ -3,8 +3,6 @@
 Times are in milliseconds since 1970.
 """
 
-from __future__ import annotations
-
 import base64
 from contextlib import suppress
 from typing import Any, Final

@@ -5,8 +5,6 @@ unevaluated. They are text with `from __future__ import annotations`. Without it
 evaluates all of them as soon as somebody reads one.
 """
 
-from __future__ import annotations
-
 import inspect
 from annotationlib import Format, get_annotations
 from collections.abc import Callable

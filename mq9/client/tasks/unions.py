@@ -5,8 +5,6 @@ unknown fields or have defaults. The closest one wins, and a tie between differe
 error, unless the object has the tag of one: a field for which each has its own text as the default.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import is_dataclass

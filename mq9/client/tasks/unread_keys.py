@@ -4,8 +4,6 @@ Either alone is ordinary: a field has a default, or a newer sender knows more fi
 suggest that the key was meant for the field, which then keeps its default without an error. No IO.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Mapping
 from functools import lru_cache

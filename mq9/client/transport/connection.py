@@ -24,8 +24,6 @@ The client then logs in there before it leaves the present broker, so that a fai
 nothing (docs/design/cluster.md#connection-moves).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -35,7 +33,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from datetime import UTC, datetime
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from mq9.access.tenants import inbox_prefix
 from mq9.client.data.wire import NO_RESPONDERS, STATUS, json_body
@@ -76,7 +74,6 @@ __all__ = [
 
 log = logging.getLogger("mq9.client")
 
-Result = TypeVar("Result")
 
 DEFAULT_URL: Final = "nats://127.0.0.1:4222"
 NOT_CONNECTED: Final = (
@@ -479,7 +476,7 @@ class Connection:
             self._waiting_for_link -= 1
         self.check_open()
 
-    async def call(
+    async def call[Result](
         self,
         attempts: Attempts,
         subject: str,
@@ -538,7 +535,7 @@ class Connection:
             )
         )
 
-    async def _attempt(
+    async def _attempt[Result](
         self,
         attempts: Attempts,
         subject: str,
@@ -610,7 +607,7 @@ class Connection:
                 reason=f"{self.dialer.where} has no mq9 broker that answers on {subject}",
             )
 
-    async def request_all(
+    async def request_all[Result](
         self,
         subject: str,
         messages: Iterable[tuple[bytes, dict[str, str]]],
@@ -645,7 +642,7 @@ class Connection:
             for result in results
         ]
 
-    def _decoded(
+    def _decoded[Result](
         self, reply: Delivery | Mq9Error, subject: str, decode: Callable[[bytes], Result]
     ) -> Result | Mq9Error:
         if isinstance(reply, Mq9Error):

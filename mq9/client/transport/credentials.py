@@ -8,8 +8,6 @@ client signs a nonce of the server with this key. An mq9 broker compares the pub
 users in its access document. A nats-server also reads the JWT.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import re

@@ -13,8 +13,6 @@ Only failures at configured addresses are reported, so that an announced address
 program's own addresses fail. See docs/design/clients.md#paths and #reconnects.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -8,8 +8,6 @@ The shortcut handles only success. In all other cases it returns None, and the c
 request over the main connection. That is safe because both requests have the same idempotency id.
 """
 
-from __future__ import annotations
-
 import secrets
 import socket
 import sys
@@ -17,7 +15,7 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import nullcontext
-from typing import Final, TypeVar
+from typing import Final
 
 from mq9.client.data.spans import trace_request
 from mq9.client.runtime import green
@@ -29,8 +27,6 @@ from mq9.client.transport.pubsub import Msg
 from mq9.errors import Mq9Error
 from mq9.nats import replies
 from mq9.nats.frames import Ping, Pong, ProtocolError
-
-Frame = TypeVar("Frame")
 
 OPEN_AFTER: Final = 20  # requests within IDLE_S
 # An idle socket closes after this time. Only a request reads from it, so nobody would answer a
@@ -168,7 +164,7 @@ class Direct:
                 else:
                     yield frame
 
-    def _read_until(self, kind: type[Frame]) -> Frame:
+    def _read_until[Frame](self, kind: type[Frame]) -> Frame:
         """Return the next frame of this kind, and skip others. Raises ConnectionError at -ERR."""
         for frame in self._frames:
             if isinstance(frame, kind):

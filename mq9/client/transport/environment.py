@@ -4,8 +4,6 @@ Only the servers that the environment names get these credentials, so that a pro
 elsewhere does not disclose them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, cast
 

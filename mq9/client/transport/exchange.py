@@ -24,8 +24,6 @@ the client sends WAIT.END to free this place.
 About 1 MiB can wait in the write queue of a link, before requests stay in the outbox.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

@@ -6,8 +6,6 @@ A `Link` never reconnects: connection.py opens the next one.
     log_in:  TLS, if either side requires it -> CONNECT, PING -> PONG: the link is ready
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

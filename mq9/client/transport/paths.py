@@ -14,8 +14,6 @@ In every mode, an announced server gets credentials only if it belongs to the sa
 over TLS if the configured address used TLS.
 """
 
-from __future__ import annotations
-
 import _socket  # without monkey patches
 import os
 import random

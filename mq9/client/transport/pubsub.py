@@ -5,8 +5,6 @@ async with nats_connection(url, {}) as nats:
     await nats.publish("news.today", b"hello")
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

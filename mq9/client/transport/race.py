@@ -6,8 +6,6 @@ a time. The first link that has logged in wins, and all other tasks are cancelle
 docs/design/clients.md#reconnects.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable

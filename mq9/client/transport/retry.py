@@ -16,15 +16,13 @@ before 0.10 ignore the latter, so `Attempts.responses_lost` marks the cases in w
 cannot know the effect of an earlier attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from mq9.client.transport.monitoring.congestion import Congestion
 from mq9.common.base.backoff import next_pause
@@ -40,8 +38,6 @@ REPLY_TIME_S_MAX = 1.0
 # After the limit of a call that waits, such as `result`, a reply still has this long. It is enough
 # to notice a congested link, which then moves the deadline.
 GRACE_S = 1.5
-
-Result = TypeVar("Result")
 
 
 class ResponseLost(UnavailableError):
@@ -62,7 +58,7 @@ class Closed(UnavailableError):
 Repeat = Callable[[Callable[[], Awaitable[Any]]], Awaitable[Any]]
 
 
-def once(request: Callable[[], Awaitable[Result]]) -> Awaitable[Result]:
+def once[Result](request: Callable[[], Awaitable[Result]]) -> Awaitable[Result]:
     """The `Repeat` of an ordinary caller, who gets an outage as an error."""
     return request()
 
@@ -192,7 +188,7 @@ class Attempts:
         """Record why the current attempt cannot be sent yet; an empty reason means that it can."""
         self._blocked_by = reason
 
-    async def run(self, attempt: Callable[[], Awaitable[Result]]) -> Result:
+    async def run[Result](self, attempt: Callable[[], Awaitable[Result]]) -> Result:
         """Call `attempt` until it succeeds, and return its result.
 
         If the caller has already reported a failure with `on_failure`, a pause comes first.

@@ -1,7 +1,5 @@
 """Parses the addresses of servers: the URLs of the program, and those that servers announce."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address

@@ -4,8 +4,6 @@ This is Happy Eyeballs (RFC 8305). uvloop does not implement it, and asyncio joi
 several addresses into one text, which hides a refused connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import deque

@@ -1,7 +1,5 @@
 """The framing of a WebSocket connection, without IO: the library websockets does the work."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator
 from typing import Final

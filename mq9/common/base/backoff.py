@@ -1,7 +1,5 @@
 """Exponential backoff: the pause between attempts doubles after each failure, up to a limit."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _DOUBLINGS_MAX: Final = 64  # reaches each limit, and keeps the power within a float

@@ -15,8 +15,6 @@ Stored times are broker times. `shown_ms` converts them for clients, and `stored
 that clients send. docs/design/core.md#time has the reasons.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

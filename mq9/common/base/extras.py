@@ -3,8 +3,6 @@
 mq9 is not on PyPI, so the command must never ask an index for this name.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

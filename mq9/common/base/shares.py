@@ -8,17 +8,12 @@ The users are the *accounts* of clients: without access control, these are their
 name stands for the broker itself and its operator, who may have everything.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from ipaddress import IPv6Address
 from math import ceil
-from typing import Generic, TypeVar
 
 from mq9.common.config.limits import ACCOUNT_SHARE
-
-Item = TypeVar("Item")
 
 
 def network_of(address: str) -> str:
@@ -84,7 +79,7 @@ class Shares:
         return self._used_by.get(account, 0)
 
 
-class RoundRobinQueue(Generic[Item]):
+class RoundRobinQueue[Item]:
     """A queue that serves users round-robin. The items of one user keep their order."""
 
     __slots__ = ("_count", "_items")

@@ -4,8 +4,6 @@
 Either can be the older one, and governments change their rules every year.
 """
 
-from __future__ import annotations
-
 import re
 import zoneinfo
 from contextlib import suppress

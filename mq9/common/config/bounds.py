@@ -10,8 +10,6 @@ to the end must still get the same result. This includes a few documented limits
 must never notice, such as the bytes of a FETCH reply and the unacknowledged messages of a group.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from typing import Final

@@ -9,8 +9,6 @@ be an option.
 this one, with the rules that apply to it.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Final, NamedTuple
 

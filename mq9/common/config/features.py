@@ -227,8 +227,6 @@ begins.
       says who has removed it. Brokers of level 12 would give that message to every group.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 FEATURE_LEVEL: Final = 13  # of this release

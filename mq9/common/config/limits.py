@@ -10,8 +10,6 @@ docs/reference/limits.md.
 Tests shrink each `internal_bound`; see bounds.py.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from mq9.common.config.bounds import internal_bound

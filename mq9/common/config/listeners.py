@@ -4,8 +4,6 @@ The checks of the settings, the commands for local clusters and the schema of th
 their lists from these rows. A new port is a row here, and a field for it in settings.py.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 

@@ -1,7 +1,5 @@
 """The state of a peer, as brokers report it and as the command line shows it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

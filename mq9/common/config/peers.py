@@ -1,7 +1,5 @@
 """The other clusters that `--peers` names, and their mailbox addresses, like `orders.in@eu`."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -6,8 +6,6 @@ the flag, the environment variable and the key in the settings file have the nam
 settings of a meta node are in meta_service/settings.py.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import ipaddress
 import tomllib
@@ -16,7 +14,7 @@ from dataclasses import dataclass
 from itertools import combinations
 from os import PathLike, fspath
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 from mq9.common.config import editions, limits
@@ -31,7 +29,6 @@ from mq9.errors import error
 
 # for --client-advertise none; brokers name no host in .invalid to their clients
 NO_ADDRESS: Final = "none.invalid:4222"
-T = TypeVar("T")
 # the smallest and the largest value of a number, by the name of the setting
 Ranges = Mapping[str, tuple[float, float]]
 RANGE_DEFAULT: Final = (0, 1 << 62)  # times and sizes are never negative
@@ -52,7 +49,7 @@ def flag(name: str) -> str:
     return "--" + name.replace("_", "-")
 
 
-def load(
+def load[T](
     kind: type[T],
     prefix: str,
     ranges: Ranges,

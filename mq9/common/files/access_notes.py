@@ -11,8 +11,6 @@ broker_node/cluster/membership/protection.py and copied_acl.py beside it have th
 See docs/design/deployment.md#protected-data.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import stat

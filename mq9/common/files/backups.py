@@ -5,8 +5,6 @@ broker_node/storage/backup.py writes and restores backups.
 See docs/design/storage.md#backups.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shlex

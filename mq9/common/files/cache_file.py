@@ -4,12 +4,9 @@ The file may be missing or corrupt, and a write may fail, for example on a full 
 this is an error. A write is atomic but not synced, so it does not wait for the disk.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -17,10 +14,8 @@ from mq9.common.files.text_files import read_bytes
 
 log = logging.getLogger("mq9.cache_file")
 
-T = TypeVar("T")
 
-
-class CacheFile(Generic[T]):
+class CacheFile[T]:
     """One value of the type `kind`. Without a path, nothing is stored. Use it on one thread."""
 
     def __init__(self, path: Path | None, kind: type[T], default: T) -> None:

@@ -6,8 +6,6 @@ The standard library shows which of them the system has, so that tests can remov
 (tests/support/fewer_functions).
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

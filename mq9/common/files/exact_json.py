@@ -7,8 +7,6 @@ Many serializers refuse a subclass of `float`. So a value without a declared typ
 `for_program` on its way out of the client. docs/design/clients.md#values gives the reasons.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -5,8 +5,6 @@ system can lose writes, allow two brokers to use one directory, and end the proc
 connection breaks.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

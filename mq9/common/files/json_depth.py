@@ -4,11 +4,9 @@ A decoder only fails at the end of the stack. So it accepts values that later co
 on the stack, cannot read. The limit does not apply to the payloads of messages, or to stored data.
 """
 
-from __future__ import annotations
-
 from itertools import accumulate
 from operator import add
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -17,7 +15,6 @@ from mq9.common.config.limits import JSON_DEPTH_MAX
 # a reply or an event puts its own objects and lists around the values of requests
 REPLY_DEPTH_MAX: Final = JSON_DEPTH_MAX + 8
 
-_Text = TypeVar("_Text", bound=bytes | str)
 _DIGITS: Final = bytes.maketrans(b"[{]}", b"1100")
 _OTHERS: Final = bytes(set(range(256)) - set(b'[{]}"'))
 # One byte stands for eight brackets. The tables have the change of the level after all of them, and
@@ -29,7 +26,7 @@ _CHANGES: Final = bytes(levels[-1] % 256 for levels in _LEVELS)
 _PEAKS: Final = bytes(max(0, *levels) for levels in _LEVELS)
 
 
-def shallow(text: _Text, depth_max: int = JSON_DEPTH_MAX) -> _Text:
+def shallow[Text: bytes | str](text: Text, depth_max: int = JSON_DEPTH_MAX) -> Text:
     """Return `text`, for a decoder.
 
     Raises msgspec.DecodeError, a ValueError, if objects and lists have too many levels.

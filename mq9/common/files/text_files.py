@@ -7,8 +7,6 @@ everywhere.
 Each read has a limit, because a wrong path can name a disk image, a device or an endless pipe.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import json

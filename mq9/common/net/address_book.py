@@ -16,8 +16,6 @@ that the name server is needed only to learn of a change (docs/design/cluster.md
 An old address can belong to another process by now. So a caller must check who has answered.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import logging
@@ -30,7 +28,7 @@ from concurrent.futures import Future
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -39,7 +37,6 @@ from mq9.common.files.cache_file import CacheFile
 
 log = logging.getLogger("mq9.cluster")
 
-T = TypeVar("T")
 
 ADDRESSES_FILE: Final = "addresses.json"  # in the data directory
 SAVE_S: Final = 0.5  # how often the owner of a book calls `save`
@@ -97,7 +94,7 @@ class Route(NamedTuple):
     host: str
     ips: Ips
 
-    async def connect(self, connect_to_ip: Callable[[str], Awaitable[T]]) -> T:
+    async def connect[T](self, connect_to_ip: Callable[[str], Awaitable[T]]) -> T:
         """The connection to the first address that accepts one. Raises the last OSError."""
         *others, last = self.ips
         for ip in others:

@@ -1,7 +1,5 @@
 """Warns in the log before the certificates of a server end, once a day."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterator

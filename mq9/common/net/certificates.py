@@ -8,8 +8,6 @@ the other, and a file can be read while it is written: until all files fit toget
 ones stay in force. Open connections keep theirs.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import logging
 import socket
@@ -20,14 +18,13 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from mq9.common.files.text_files import read_bytes, reading, utf8
 from mq9.errors import Mq9Error, error
 
 log = logging.getLogger("mq9.tls")
 
-T = TypeVar("T")
 READ_S: Final = 1.0  # the files are read again at most this often
 REPEAT_S: Final = 3600.0  # between two warnings about the same problem
 _ATTEMPTS: Final = 5  # if files change while they are read
@@ -127,7 +124,7 @@ def _reason(failure: OSError, cert: str, key: str) -> str:
     return f"cannot use the certificate in {cert} with the key in {key}: {failure}"
 
 
-class Renewed(Generic[T]):
+class Renewed[T]:
     """Caches the result of `make`, and rebuilds it when the files change. It is thread-safe."""
 
     def __init__(self, files: Files, make: Callable[[Files, Contents], T]) -> None:

@@ -4,8 +4,6 @@ Python's servers would accept only IPv6 there. An IPv4 client of such a socket h
 `::ffff:10.0.0.7`, which `unmapped` converts before a grant, a quota or a log gets it.
 """
 
-from __future__ import annotations
-
 import socket
 from ipaddress import IPv6Address
 from typing import Any, Final

@@ -5,8 +5,6 @@ follows no redirect, and does not read the body of the response. Its outcome con
 other server, so the client may see it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

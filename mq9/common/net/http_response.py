@@ -6,8 +6,6 @@ The body is never read, so its length and its coding do not matter. The parser o
 error instead of the status if it dislikes them, or if a field has more than 8 KiB.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from datetime import UTC

@@ -8,8 +8,6 @@ other requests succeed, or meets a recent rate limit, the service is busy. If it
 is the cause, unless other requests have outlasted the same overload.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress

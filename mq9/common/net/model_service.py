@@ -14,8 +14,6 @@ for a full queue of Ollama, the client retries until its timeout, and obeys `ret
 `Retry-After`. `insufficient_quota` is final.
 """
 
-from __future__ import annotations
-
 import http.client
 import random
 import threading
@@ -23,7 +21,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import parse_qs, urlsplit
 
 import msgspec
@@ -43,8 +41,6 @@ IDLE_S_MAX: Final = 4.0
 _READ_BYTES: Final = 64 * 1024
 _DETAIL_CHARS: Final = 200
 _TRANSIENT: Final = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.CONFLICT)
-
-T = TypeVar("T")
 
 
 class _Connections:
@@ -106,7 +102,7 @@ class ModelService:
             # Azure takes an access token as a bearer token, but a key in a header of its own.
             self._logins.append({"api-key": key})
 
-    def post(
+    def post[T](
         self,
         body: object,
         read: Callable[[bytes], T],
@@ -224,7 +220,7 @@ class ModelService:
         return (text.replace(self._key, "***") if self._key else text)[:_DETAIL_CHARS]
 
 
-def _result_of(read: Callable[[bytes], T], reply: bytes) -> T:
+def _result_of[T](read: Callable[[bytes], T], reply: bytes) -> T:
     try:
         return read(reply)
     except (msgspec.MsgspecError, ValueError) as cause:

@@ -7,8 +7,6 @@ or the credentials that a cloud offers at a link-local address. `http_post.py` a
 to each address to which it connects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import Final

@@ -14,8 +14,6 @@ Invariant: processes in the same step, or in adjacent steps, accept what the oth
 rolling restart never separates two processes, and nothing changes on the wire.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Iterable
 

@@ -8,8 +8,6 @@ clients send the content as it is, with the header Content-MD5. All stores know 
 buckets with an object lock require it or a newer one.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 from base64 import b64encode

@@ -4,15 +4,13 @@ boto3 does neither for us. It reads a credentials file once, and it counts attem
 change between its versions. Only the first request imports boto3, which would delay a start.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from os.path import expanduser
 from pathlib import Path
 from threading import Lock
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from mq9.common.base.backoff import pause_after
 from mq9.common.base.clock import Clock, SystemClock
@@ -35,8 +33,6 @@ _CREDENTIAL_CODES: Final = (
     "SignatureDoesNotMatch",
     "RequestTimeTooSkewed",
 )
-
-T = TypeVar("T")
 
 
 class TransferError(Exception):
@@ -77,7 +73,7 @@ class S3Client:
         """Call a method of boto3's client, as `run` does."""
         return self.run(lambda client: getattr(client, operation)(**parameters))
 
-    def run(self, job: Callable[[Any], T]) -> T:
+    def run[T](self, job: Callable[[Any], T]) -> T:
         """Pass boto3's client to a job that may be repeated.
 
         Raises the error of the job, or TransferError after an outage that has lasted too long.

@@ -1,7 +1,5 @@
 """The event loop of a broker, and of the API of a meta node."""
 
-from __future__ import annotations
-
 import asyncio
 from importlib import import_module
 from importlib.util import find_spec

@@ -26,8 +26,6 @@ nothing, memory that shrinks and returns to the same size causes no further one 
 docs/design/core.md#garbage-collection has the permitted pauses, and the limits.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import math

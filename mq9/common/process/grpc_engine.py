@@ -10,8 +10,6 @@ No process uses gRPC after a fork without exec. So its support for forks is off,
 log a line for each new process.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from typing import Final

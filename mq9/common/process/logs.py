@@ -3,8 +3,6 @@
 All processes of mq9 use this format.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import time

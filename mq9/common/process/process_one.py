@@ -7,8 +7,6 @@ that starts. Process 1 also inherits all orphans of the container.
 Therefore process 1 only starts the program as its child, passes the signals on, and waits.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 

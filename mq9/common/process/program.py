@@ -3,8 +3,6 @@
 They share the handling of flags, signals, the ready line and exit codes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import ctypes
@@ -17,7 +15,7 @@ import socket
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from mq9.common.config import limits
 from mq9.common.config.settings import flag
@@ -25,12 +23,11 @@ from mq9.common.process import logs, process_one
 from mq9.common.process.garbage import COLLECTOR
 from mq9.errors import Mq9Error
 
-T = TypeVar("T")
 SWITCH_S: Final = 0.0005
 MALLOC_ARENAS: Final = 2
 _M_ARENA_MAX: Final = -8  # of malloc.h
 PROBE_S: Final = 0.5  # a NATS server greets its clients at once
-Resolve = Callable[[Mapping[str, Any], Mapping[str, str], str], T]
+type Resolve[T] = Callable[[Mapping[str, Any], Mapping[str, str], str], T]
 
 
 class Server(Protocol):
@@ -52,10 +49,7 @@ class Server(Protocol):
         """Read files again, after SIGHUP."""
 
 
-S = TypeVar("S", bound=Server)
-
-
-def main(
+def main[T](
     module: str,
     fields: Mapping[str, dataclasses.Field[Any]],
     resolve: Resolve[T],
@@ -142,7 +136,7 @@ def _collect_young_garbage() -> None:
     COLLECTOR.check_limit()
 
 
-def run(
+def run[S: Server](
     name: str,
     make_server: Callable[[], S],
     ready_line: Callable[[S], str],

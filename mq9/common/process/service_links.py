@@ -5,8 +5,6 @@ Examples are MQ9_PORT=tcp://10.0.0.7:4222 for a Service named mq9, and MQ9_META_
 They are no settings. The other variables of Kubernetes have names that mq9 does not use.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

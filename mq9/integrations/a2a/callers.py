@@ -5,8 +5,6 @@ whether the caller may send to the agent. It remembers the answer for a minute. 
 full address, because the same short one means another mailbox in each tenant.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

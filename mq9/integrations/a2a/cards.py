@@ -1,7 +1,5 @@
 """Finds registered agents, and describes them as A2A agents."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from a2a.types import AgentCapabilities, AgentCard, AgentInterface, AgentSkill

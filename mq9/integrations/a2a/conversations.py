@@ -5,8 +5,6 @@ wait until the previous one has ended, but A2A permits parallel tasks in a conte
 need never answer a question. So these turns have `mq9-parallel`, and wait for no other.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from mq9.client.data.wire import SendOptions

@@ -9,8 +9,6 @@ as for an HTTP server of the SDK, with one difference: if it raises an exception
 A2AError, the agent gets the message again, as with every function for `client.work`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -8,8 +8,6 @@ The gateway stores nothing itself, so several can run at the same time, and a cl
 another one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The HTTP server of the gateway: uvicorn with limits for its connections."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

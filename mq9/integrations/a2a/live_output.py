@@ -5,8 +5,6 @@ is no chunk of an artifact. Many clients join all chunks into the answer, also t
 one replaces, and A2A cannot take a chunk back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import uuid

@@ -11,8 +11,6 @@ with this key share the configurations, and other clients can neither read nor a
 of these methods checks who owns the task.
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
 from contextlib import suppress

@@ -5,8 +5,6 @@ while, and then returns to the group, so that many tasks share few places. After
 returns for a pause. So the broker keeps all that must survive a restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

@@ -9,8 +9,6 @@ The JSON is that of A2A. *Plain agents* know nothing about A2A: they are functio
 `client.work`. Their results become artifacts, and their events become status updates.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

@@ -7,8 +7,6 @@ None for a program that uses the broker directly. The session of a task names it
 caller reaches only its own tasks, and for anonymous callers, the id of a task is a secret.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

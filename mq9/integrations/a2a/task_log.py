@@ -1,7 +1,5 @@
 """Reads the tasks of a mailbox as A2A tasks: one task, its live events, and pages of tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import math

@@ -10,8 +10,6 @@ Several processes can run this server. Each caller has a mailbox of its own, so 
 the tasks of others.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncGenerator
 from contextlib import suppress

@@ -5,8 +5,6 @@ async with mq9.connect() as broker:
     async for response in client.send_message(request): ...
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 
 from a2a.client import Client, ClientCallContext, ClientConfig, ClientFactory

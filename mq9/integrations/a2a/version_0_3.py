@@ -3,8 +3,6 @@
 The SDK translates their requests and responses. This module adds what the translation lacks.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any, Final

@@ -9,8 +9,6 @@ again after a reconnect, and at growing intervals.
 Results are messages instead of bucket values, because a message can refer to a file above 1 MiB.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -20,7 +18,7 @@ import zlib
 from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from celery import states
 from celery.backends.asynchronous import AsyncBackendMixin, BaseResultConsumer
@@ -46,7 +44,6 @@ from mq9.nats.replies import publish
 
 log = logging.getLogger("mq9.celery")
 
-Result = TypeVar("Result")
 
 # all programs must agree: with another number, they do not find the stored results
 SHARDS: Final = 16
@@ -328,7 +325,7 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
         key = self._target, process_number()
         return Results(_links.get(key) or _links.setdefault(key, Link(self._target)))
 
-    def _call(
+    def _call[Result](
         self, function: Callable[..., Coroutine[Any, Any, Result]], *arguments: Any
     ) -> Result:
         """Run a coroutine function on the background thread, and return its result.

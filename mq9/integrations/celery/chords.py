@@ -13,8 +13,6 @@ A chord is a log because a counter would count redeliveries twice, and a lock wo
 worker.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from typing import Final, NamedTuple

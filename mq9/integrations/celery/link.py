@@ -8,14 +8,12 @@ the parent.
 Reconnects are hidden from Celery, which would otherwise forget its reserved tasks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io
 import logging
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar, Unpack
+from typing import Any, Final, Unpack
 
 from kombu.exceptions import OperationalError
 
@@ -45,7 +43,6 @@ from mq9.integrations.celery.target import Target
 # for the whole package, which uses one log
 logging.getLogger("mq9.celery").addFilter(log_in_program)
 
-Result = TypeVar("Result")
 
 CLOSED: Final = -1  # instead of the number of a process
 CLOSE_S: Final = 3.0  # a program that stops waits this long for its last acknowledgements
@@ -116,7 +113,7 @@ class Link:
         link = self.client.channel.connection.exchange.link
         return (link.server_errors, link.last_error) if link else (0, "")
 
-    def call(
+    def call[Result](
         self,
         function: Callable[..., Coroutine[Any, Any, Result]],
         *arguments: Any,
@@ -175,7 +172,7 @@ class Link:
         if self.is_current:
             self._thread.loop.call_soon_threadsafe(function, *arguments)
 
-    def spawn(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
+    def spawn[Result](self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
         """Start a task that ends with the link at the latest. Call it on the background thread."""
         task = asyncio.create_task(work)
         self._tasks.add(task)

@@ -5,8 +5,6 @@ module wraps the functions that show settings. They change nothing for a program
 Like plugin.py, it must stay small.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Mapping

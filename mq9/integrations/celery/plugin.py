@@ -6,8 +6,6 @@ connection. So every program with kombu runs this file, also one that does not u
 small, and import only masks.py.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kombu.transport import TRANSPORT_ALIASES

@@ -7,8 +7,6 @@ fails, or the window is lost, the reader sends each of them again as a request. 
 the background thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

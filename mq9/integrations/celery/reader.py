@@ -12,8 +12,6 @@ The threads share only these two collections, with single operations and without
 calls from signal handlers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -16,8 +16,6 @@ Live queues are subscriptions so that a killed worker leaves nothing behind. In 
 disconnected one misses events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

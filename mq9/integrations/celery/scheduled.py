@@ -4,8 +4,6 @@ All workers get the command, but only one may list the tasks of a queue: the fir
 claim beside the bindings.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import sys

@@ -3,8 +3,6 @@
 mq9://[KEY@ or USER:PASSWORD@]HOST[:PORT][,HOST...][/NAMESPACE][?OPTION=VALUE&...]
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import re

@@ -7,8 +7,6 @@ waits for this byte, and so does the event loop of a worker. So one call waits f
 nothing polls.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import sys

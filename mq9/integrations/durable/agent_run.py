@@ -7,8 +7,6 @@ model response in this scope, and for a tool the call as the model has written i
 scope of its own, for the calls inside it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import secrets

@@ -1,7 +1,5 @@
 """The option `approvers` of the adapters: who may answer which question. No IO."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from mq9 import TaskFailed

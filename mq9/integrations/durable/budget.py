@@ -3,8 +3,6 @@
 The worker and the caller can each set a budget.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Annotated, Final

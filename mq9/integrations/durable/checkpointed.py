@@ -6,8 +6,6 @@ Release 0.6 stores such checkpoints, and so does a worker whose broker is that o
 If the broker has evicted the history and there are no excerpts, the task fails.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from typing import Any, Final

@@ -10,8 +10,6 @@ A step stores its changes as the difference of two snapshots. A proxy would brea
 a full copy would fail for any context that holds a client.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import inspect

@@ -9,8 +9,6 @@ The prompt, each response with tool calls and each tool result are appended as t
 a canceled worker cannot write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -10,8 +10,6 @@ the framework, because of stored responses             fails at once: another at
 other code                                             gets another attempt
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

@@ -13,8 +13,6 @@ The rows are optional, because a replay skips them with the finished tool, and t
 from its step. Their errors are never outcomes, because a retry of the tool must really send.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator

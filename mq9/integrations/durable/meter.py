@@ -4,8 +4,6 @@ Before each call, the worker claims its total with TASK.USAGE, and the leader of
 up the claims. Sending a total makes the request idempotent.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from mq9 import RunningTask, TaskFailed, Usage

@@ -5,8 +5,6 @@ changed since it began. Such a turn therefore also stores the fields that it has
 entry of its own, and readers apply those that the last writer has not seen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -8,8 +8,6 @@ If each failed call had an outcome, a replay would wait through the framework's 
 numbers of stored responses would shift.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Final

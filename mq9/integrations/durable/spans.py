@@ -3,8 +3,6 @@
 They contain no prompts, arguments or results.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager

@@ -1,20 +1,17 @@
 """A durable run of an agent whose events the task's function reads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from mq9.errors import error
 
-Result = TypeVar("Result")
 OnEvent = Callable[[Any], None]
 
 _END: Final = object()
 
 
-class StreamedRun(Generic[Result]):
+class StreamedRun[Result]:
     """Runs when the function reads `stream_events`. Afterwards it has the result's attributes."""
 
     def __init__(self, run: Callable[[OnEvent], Awaitable[Result]]) -> None:

@@ -3,8 +3,6 @@
 It uses only ordinary commands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 See docs/design/frameworks.md.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

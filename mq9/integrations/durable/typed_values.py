@@ -3,8 +3,6 @@
 With it, the program gets the same object as without mq9. No IO.
 """
 
-from __future__ import annotations
-
 import json
 from functools import lru_cache
 from typing import Any, Final

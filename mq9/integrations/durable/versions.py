@@ -5,8 +5,6 @@ error while its calls are no longer recorded. The extra alone does not prevent t
 later `pip install` can replace the framework.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Turns the answer of a person into the value that an `interrupt` returns. No IO."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Any, Final, cast
 

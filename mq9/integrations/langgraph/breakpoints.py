@@ -4,8 +4,6 @@ The state of a graph is the same after a breakpoint and after a crash, and LangG
 both. So this module compares the state with the definition of the graph.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Any, NamedTuple
 

@@ -3,8 +3,6 @@
 LangGraph ignores a node that it no longer has, and tells the model about a call that fits no tool.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Any, Final
 

@@ -12,15 +12,13 @@ it keeps from the previous version. In each list, a reference of earlier_items.p
 of the conversation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import copy
 import secrets
 from collections.abc import AsyncIterator, Coroutine, Iterator, Sequence
 from itertools import islice
-from typing import Any, Final, NamedTuple, Self, TypeVar
+from typing import Any, Final, NamedTuple, Self
 
 from langchain_core.messages import BaseMessage
 from langchain_core.runnables import RunnableConfig
@@ -44,7 +42,6 @@ from mq9.integrations.langgraph.earlier_items import EarlierItems
 
 TASK_PREFIX: Final = "mq9 "  # of the task of LangGraph in which a tool runs
 
-Result = TypeVar("Result")
 Change = dict[str, Any]
 Encoded = str  # the name of a format, and then a space and base64, or a newline and escaped text
 
@@ -324,7 +321,7 @@ class TaskSaver(BaseCheckpointSaver[str]):
     def delete_thread(self, thread_id: str) -> None:
         self._wait(self.adelete_thread(thread_id))
 
-    def _wait(self, work: Coroutine[Any, Any, Result]) -> Result:
+    def _wait[Result](self, work: Coroutine[Any, Any, Result]) -> Result:
         """Run a coroutine on the worker's loop and block, for a subgraph that a sync node calls."""
         if running_loop() is self._steps.loop:
             work.close()

@@ -6,8 +6,6 @@ The items of the conversation are messages, and the elements of other long lists
 other channels. A channel of a subgraph with `checkpointer=True` has the name `NAMESPACE|CHANNEL`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 from collections import defaultdict

@@ -14,8 +14,6 @@ tool would shift.
 A row with `ref` 7 lists the tools since the last question after which a node has failed by itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import hashlib

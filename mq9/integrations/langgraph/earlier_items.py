@@ -10,8 +10,6 @@ A later run can have fewer items, because their owner has deleted some. The refe
 for the remaining ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ A later run skips finished nodes. So a row keeps each of these effects, unless i
 step.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable

@@ -8,8 +8,6 @@ repetition keeps the thread of the failed call and also reads its checkpoints, s
 does not pay twice.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager

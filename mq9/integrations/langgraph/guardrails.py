@@ -3,8 +3,6 @@
 No IO, except reading source code.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import textwrap

@@ -4,8 +4,6 @@ The global cache could do so for `invoke`, but LangChain would then serialize ea
 process, which costs as much as its request. A call outside a task is not affected.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, aclosing
 from functools import cache, partial, wraps

@@ -10,15 +10,13 @@ callback `on_llm_end`             the step has its response, and is stored
 model_wrappers.py has the wrappers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Coroutine, Sequence
 from concurrent.futures import Future
 from contextvars import copy_context
 from copy import deepcopy
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
@@ -46,8 +44,6 @@ from mq9.integrations.langgraph.conversation import item_of
 from mq9.integrations.langgraph.direct_tools import BLOCKS, DirectTools, place_in
 from mq9.integrations.langgraph.effects import NODE, Effects, source_of
 from mq9.integrations.langgraph.node_responses import NodeResponses, Response, is_question
-
-Result = TypeVar("Result")
 
 _HOOK_NODES: Final = (
     ".before_agent:",
@@ -413,12 +409,12 @@ class ModelSteps(BaseCallbackHandler):
 class _StreamedSteps(ModelSteps):
     """`ModelSteps` with the methods whose presence makes LangChain stream the response."""
 
-    def tap_output_aiter(self, run_id: UUID, output: Result) -> Result:
+    def tap_output_aiter[Result](self, run_id: UUID, output: Result) -> Result:
         return output
 
-    def tap_output_iter(self, run_id: UUID, output: Result) -> Result:
+    def tap_output_iter[Result](self, run_id: UUID, output: Result) -> Result:
         return output
 
 
-def _on_loop(run: AgentRun, work: Coroutine[Any, Any, Result]) -> Future[Result]:
+def _on_loop[Result](run: AgentRun, work: Coroutine[Any, Any, Result]) -> Future[Result]:
     return asyncio.run_coroutine_threadsafe(work, run.steps.loop)

@@ -8,8 +8,6 @@ If a failed node has responses both before and after a question, a row with `ref
 ones.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from typing import Any, Final, Self

@@ -8,8 +8,6 @@ adapter also reads.
 See docs/design/frameworks.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -6,8 +6,6 @@ checkpointer can belong to the application, so its contents get no marks. Instea
 read from it becomes false if it equals a refusal that this task has given to the graph.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from langgraph.checkpoint.base import CheckpointTuple

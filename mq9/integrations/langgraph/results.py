@@ -1,7 +1,5 @@
 """The result of a task, from the last state of its graph."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any, Final
 

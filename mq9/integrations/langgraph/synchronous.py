@@ -3,8 +3,6 @@
 LangGraph supports them only under `invoke`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable

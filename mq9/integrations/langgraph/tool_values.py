@@ -1,7 +1,5 @@
 """The arguments and the result of a tool that a node calls, as its key and its row have them."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

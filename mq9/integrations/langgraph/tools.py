@@ -5,8 +5,6 @@ without this task, a tool could get the answer for another tool that has finishe
 run skips.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable

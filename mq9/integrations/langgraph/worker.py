@@ -6,8 +6,6 @@ After a crash, another worker continues from the last checkpoint. Inside a node,
 calls of models and tools.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import sys

@@ -4,8 +4,6 @@ The SDK validates arguments only after the approval, and then tells the model ab
 is right for a mistake of the model. So a response stores which of its calls were valid.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 The agents of the program do not change.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection

@@ -1,7 +1,5 @@
 """The conversation in the format of the SDK: its input items, and the active agent as the state."""
 
-from __future__ import annotations
-
 import logging
 from itertools import chain
 from typing import Any, Final

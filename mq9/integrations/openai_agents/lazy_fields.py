@@ -1,7 +1,5 @@
 """The fields of an agent that the SDK loads at their first use, such as `tools=[lazy(load)]`."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Sequence
 from typing import Any

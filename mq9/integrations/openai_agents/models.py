@@ -1,7 +1,5 @@
 """Models for the SDK: one whose calls are steps, and one that is another agent of mq9."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, suppress

@@ -3,8 +3,6 @@
 Text waits until the guardrails have passed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from functools import partial

@@ -3,8 +3,6 @@
 This includes the agents that its tools and hooks run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterator

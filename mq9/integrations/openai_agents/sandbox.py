@@ -6,8 +6,6 @@ Calls of these tools are no steps: the replay runs them again, which rebuilds th
 approval permits only one execution.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from agents import CustomTool, FunctionTool, Tool

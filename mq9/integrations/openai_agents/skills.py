@@ -4,8 +4,6 @@ They are steps like all tools. But the SDK keeps in memory which skills the mode
 permits only their scripts and resources. No public name leads to these tools.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -3,8 +3,6 @@
 They end with their usage, or with an error if they are truncated.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import AsyncGenerator, AsyncIterator
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Tools that OpenAI runs are a part of the model call.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 import json

@@ -1,7 +1,5 @@
 """Takes a snapshot of the arguments of a tool, to see whether its validator changes them. No IO."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections import deque
 from typing import Any

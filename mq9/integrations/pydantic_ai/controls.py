@@ -3,8 +3,6 @@
 Pydantic AI refuses both there: a replay would lose them.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from pydantic_ai._compaction_requests import RequestedCompaction

@@ -5,8 +5,6 @@ demand registered ids, in order to find them in another process. A step runs in 
 agent, so this class wraps the objects of the run.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 import json

@@ -5,8 +5,6 @@ its request exists. An envelope follows the parts, with their times and the othe
 instructions only if they have changed.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Any

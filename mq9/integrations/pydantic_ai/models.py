@@ -3,8 +3,6 @@
 The step reads the stream itself, so the framework always gets a complete response.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Runs an agent with its conversation, and with the capabilities of the adapter."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext
 from dataclasses import replace

@@ -7,8 +7,6 @@ by then: a guardrail that permits one refund would refuse the refund of the firs
 keeps each verdict, and the stored verdict wins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field

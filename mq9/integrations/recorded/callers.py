@@ -5,8 +5,6 @@ worker's loop. But the work itself goes back to the caller's thread or loop, bec
 HTTP clients and databases are bound to it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextvars

@@ -5,13 +5,11 @@ gets a response only when it is stored, so a stream arrives whole. Its text is l
 meanwhile.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from contextlib import aclosing, closing
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from mq9 import RunningTask, Usage
 from mq9.adapters import running_task
@@ -23,8 +21,6 @@ from mq9.integrations.recorded.callers import Origin, record_async, record_block
 from mq9.integrations.recorded.model_formats import ResponseReader
 from mq9.integrations.recorded.recorder import Recorder, Work
 
-Client = TypeVar("Client")
-
 _NAME: Final = "a recorded HTTP client"
 _UNWRAPPED: Final = "_mq9_unwrapped"
 _NO_BUDGET: Final = Budget()
@@ -35,7 +31,9 @@ class _Options(NamedTuple):
     has_live_output: bool
 
 
-def recorded(client: Client, *, budget: Budget = _NO_BUDGET, live_output: bool = True) -> Client:
+def recorded[Client](
+    client: Client, *, budget: Budget = _NO_BUDGET, live_output: bool = True
+) -> Client:
     """Make each request of this httpx client a step of the running task, and return the client.
 
     `budget` limits the model calls and tokens of each task. With `live_output`, the text of a

@@ -4,8 +4,6 @@ It knows the four wire formats that providers and local servers use: Chat Comple
 Anthropic's Messages and Gemini. Any other response is recorded too, but has no text and no counts.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Any, Final

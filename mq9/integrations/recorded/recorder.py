@@ -11,8 +11,6 @@ The calls inside a recorded tool have rows, so that a subagent does not repeat i
 Inside any other step, and in a graph's model call, nothing is recorded: it is a step already.
 """
 
-from __future__ import annotations
-
 import hashlib
 from asyncio import AbstractEventLoop
 from collections import Counter, defaultdict

@@ -6,8 +6,6 @@ gets no header and no URL, because both contain credentials.
 httpx and httpx2 have the same interface, and mq9 depends on neither. So their objects are `Any`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from collections.abc import Mapping

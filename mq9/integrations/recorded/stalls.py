@@ -7,14 +7,9 @@ that itself waits for the answer would wait for ever. There are two such *stalle
     work on a framework's event loop, while a call without `async` blocks that loop
 """
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import TypeVar
-
-Item = TypeVar("Item")
 
 
 class Stalls:
@@ -46,7 +41,7 @@ class Stalls:
         return {step for step, loop in self._working if loop in self._blocked}
 
     @contextmanager
-    def _listed(self, item: Item, items: list[Item]) -> Iterator[None]:
+    def _listed[Item](self, item: Item, items: list[Item]) -> Iterator[None]:
         items.append(item)
         self._count_again()
         try:

@@ -1,12 +1,10 @@
 """Makes each call of a function a step, whichever framework calls it as a tool."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial, wraps
-from typing import Any, Final, TypedDict, TypeVar, Unpack, get_type_hints, overload
+from typing import Any, Final, TypedDict, Unpack, get_type_hints, overload
 
 import msgspec
 
@@ -17,8 +15,6 @@ from mq9.integrations.durable.agent_run import ToolCall
 from mq9.integrations.recorded.callers import Origin, Recording, record_async, record_blocking
 from mq9.integrations.recorded.recorder import Recorder, ToolOptions, Work
 from mq9.integrations.schemas import Completed
-
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 _OWNERS: Final = frozenset(("self", "cls"))
 _UNRECORDED: Final = (
@@ -45,9 +41,13 @@ class Options(TypedDict, total=False):
 
 
 @overload
-def tool(function: Function, /, **options: Unpack[Options]) -> Function: ...
+def tool[Function: Callable[..., Any]](
+    function: Function, /, **options: Unpack[Options]
+) -> Function: ...
 @overload
-def tool(**options: Unpack[Options]) -> Callable[[Function], Function]: ...
+def tool[Function: Callable[..., Any]](
+    **options: Unpack[Options],
+) -> Callable[[Function], Function]: ...
 def tool(function: Any = None, /, **options: Unpack[Options]) -> Any:
     """Make each call of a function a step of the task. Put it below a framework's decorator.
 

@@ -2,8 +2,6 @@
 
 # ruff: noqa: T201  # this program reports on standard output
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -5,8 +5,6 @@ and change only under a patch marker. Otherwise they are as hard as those of pro
 forms share two names, and many steps have no input. The error of a `flaky` step ends its attempt.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Final
 

@@ -4,8 +4,6 @@ README.md specifies what an interpreter does and prints. This one imports only p
 and nothing else of the repository, so it also runs with the client of an earlier release.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import json

@@ -1,7 +1,5 @@
 """The command of the interpreter of each language."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Compares what the runs of a program have observed. The first run that observes something is right."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator

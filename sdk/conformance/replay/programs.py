@@ -8,8 +8,6 @@ Some programs are indistinguishable from others that need the opposite decision;
 lists these limits. `_Generator` names each combination that it leaves out for this reason.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection, Iterator
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Measures whether the machine has kept a process from running."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Replay and the explicit forms with promises, error classes and abort signals."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

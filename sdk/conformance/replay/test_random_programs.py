@@ -1,7 +1,5 @@
 """A replay observes what the first run has observed, or the task pauses."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Submits programs to an interpreter, plays their callers and subtasks, and judges the runs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """A broker with much data, which records its longest iteration for each command, page and job."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Coroutine, Iterable, Iterator

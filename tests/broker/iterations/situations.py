@@ -1,7 +1,5 @@
 """What clients and operators do to a broker with much data. Each situation gets a new broker."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager

@@ -4,8 +4,6 @@ A new one needs a situation in situations.py. The unit of work is a call, so the
 inside C functions.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Work that takes several iterations has the same results as if it took one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from itertools import product

@@ -4,8 +4,6 @@ Each version grants a user one new mailbox, and revokes the previous one. So a r
 admitted names the version that has admitted it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

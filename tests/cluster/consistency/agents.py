@@ -1,7 +1,5 @@
 """Workloads for the registry."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.cluster.consistency.history import ALWAYS, Claim, was, was_not

@@ -6,8 +6,6 @@ reply, such that all claims hold in this order. For a read that may be stale, th
 so much earlier than its request.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections import defaultdict

@@ -3,8 +3,6 @@
 The brokers, their routing and `ShardCommit` are real. Replication and the meta service are models.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from random import Random

@@ -1,7 +1,5 @@
 """Workloads for mailboxes, their messages, and what else belongs to a mailbox."""
 
-from __future__ import annotations
-
 from base64 import b64decode
 from typing import Final
 

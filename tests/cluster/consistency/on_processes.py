@@ -1,7 +1,5 @@
 """The clients and the faults of a cluster of real processes, each in a network namespace."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

@@ -5,8 +5,6 @@ The recorder first runs each script as it is, which proves that every call can s
 faults, it lets random calls of a script race. At the end, it reads each object again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Reads the table of consistency from the manual, so that the checker enforces what users read."""
 
-from __future__ import annotations
-
 import math
 import re
 from functools import cache

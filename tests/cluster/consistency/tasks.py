@@ -1,7 +1,5 @@
 """Workloads for tasks. The field `state` is empty until a race changes the prepared state."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The workloads cover the table of the manual, and the checker rejects false histories."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A history of real processes, with stock nats-py, satisfies the table of the manual."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A search shows no change of an agent that a failover can still undo."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any, Final

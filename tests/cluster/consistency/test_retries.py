@@ -1,7 +1,5 @@
 """A task whose input is in a commit has not lost it."""
 
-from __future__ import annotations
-
 from mq9.testing.broker import InProcessBroker
 
 

@@ -1,7 +1,5 @@
 """A broker without a lease may have missed a revocation, so its gate admits nothing to a leader."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

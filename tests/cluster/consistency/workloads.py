@@ -1,7 +1,5 @@
 """All workloads, the changes that they leave out, and the steps of a whole run."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final

@@ -5,8 +5,6 @@ broker that fails. So a fault would seldom meet one. An ambush prepares objects 
 changes them just when the fault begins, and reads them before the cluster has noticed it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from itertools import islice

@@ -1,7 +1,5 @@
 """NATS clients on the simulated network: the `Target` of the workloads in ../consistency."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from itertools import count

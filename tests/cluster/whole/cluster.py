@@ -11,8 +11,6 @@ The brokers are b1, b2, ..., and the meta nodes m1, m2, ...; servers.py has the 
 hosts. Unless a test says otherwise, they have the settings of production, but fewer slots.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Callable, Iterable

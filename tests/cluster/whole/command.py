@@ -1,7 +1,5 @@
 """Runs seeds of the simulation, and exits with 1 if one of them fails."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import os

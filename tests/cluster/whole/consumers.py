@@ -4,8 +4,6 @@ The workloads of ../consistency only ask and get replies. Windows and subscripti
 the brokers keep for each other, and must restore after each fault.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

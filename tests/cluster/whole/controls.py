@@ -3,8 +3,6 @@
 A control changes the source of a module while it is imported, and only in the helper process.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader

@@ -5,8 +5,6 @@ is lost or the whole commit is stored, as the seed decides. That both real store
 the subject of tests/storage and tests/meta/test_power_cut.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, Self
 

@@ -3,8 +3,6 @@
 A fault of one host leaves a healthy majority, so the cluster must serve while it lasts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Iterable

@@ -1,7 +1,5 @@
 """Runs one job in a forked process, so that no state of an earlier job can change its schedule."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import hashlib

@@ -3,8 +3,6 @@
 The order of callbacks is asyncio's. Each iteration takes a short random time, in which other threads run.
 """
 
-from __future__ import annotations
-
 import asyncio
 from asyncio import Handle, TimerHandle
 from collections import deque

@@ -5,8 +5,6 @@ with TCP's backoff, so packets can arrive long after a partition has healed. A m
 packets also for a frozen process, and resets the connections of a dead one. Buffers have no limit.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable

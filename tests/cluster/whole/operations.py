@@ -1,7 +1,5 @@
 """What an operator does to a whole cluster, with the functions of the `mq9 cluster` commands."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final
 

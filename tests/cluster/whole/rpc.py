@@ -5,8 +5,6 @@ status. So a call can overtake an earlier one, and a request can arrive after it
 The handlers and the interceptors are the real ones, and all messages are serialized.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

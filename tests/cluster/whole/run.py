@@ -7,8 +7,6 @@
 - **No bugs.** No server logs an exception (jobs.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

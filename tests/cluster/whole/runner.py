@@ -3,8 +3,6 @@
 All tests of a session share one helper process. It imports the product once, and forks for each job.
 """
 
-from __future__ import annotations
-
 import atexit
 import inspect
 import os

@@ -1,7 +1,5 @@
 """The programs that simulated machines run: the production servers of a broker and a meta node."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shutil

@@ -1,7 +1,5 @@
 """The sockets and the asyncio transports of simulated connections, as far as mq9 uses them."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

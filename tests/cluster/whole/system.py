@@ -5,8 +5,6 @@ product needs no seams, and new code cannot bypass the simulation by reading ano
 starting another thread. Call `install` before mq9 is imported, which keeps some of these functions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """A sick broker costs seconds, and nobody is demoted who is not sick. All times are simulated."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from statistics import median

@@ -1,7 +1,5 @@
 """Scripted faults in the simulation."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

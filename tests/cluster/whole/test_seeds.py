@@ -1,7 +1,5 @@
 """Seeds find no fault in the product, they repeat exactly, and they find the faults of controls.py."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

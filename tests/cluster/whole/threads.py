@@ -4,18 +4,14 @@ Events, semaphores and futures are built on `Condition`, so they need no replace
 stay real: threads are not preempted, so such a lock is always free unless its holder waits.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from tests.cluster.whole import world
 from tests.cluster.whole.world import WORLD
-
-T = TypeVar("T")
 
 
 class Waiter:
@@ -73,7 +69,7 @@ class Thread:
         self._ended.wait(timeout)
 
 
-class SimpleQueue(Generic[T]):
+class SimpleQueue[T]:
     """A queue without a limit."""
 
     def __init__(self) -> None:

@@ -7,8 +7,6 @@ their order, and all random choices come from the seed, so a seed always has the
 Threads are never preempted. So the simulation finds races between waits, but no data races.
 """
 
-from __future__ import annotations
-
 import logging
 from asyncio import AbstractEventLoop, _enter_task, _leave_task, _set_running_loop, current_task
 from collections.abc import Callable

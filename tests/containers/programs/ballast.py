@@ -1,7 +1,5 @@
 """Runs in a pod: `ballast.py URL TOKEN add` stores so much data that a copy takes seconds. `remove` deletes it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

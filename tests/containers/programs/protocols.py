@@ -1,8 +1,6 @@
 """Runs in a pod: `protocols.py HOST TOKEN COUNT` sends a quarter of the messages with each of MQTT, Kafka, AMQP and HTTP. Then it
 reads all of them with each protocol, and prints what it has read."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -3,8 +3,6 @@
 Prints the id of the sent message, and the fetched messages, as JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

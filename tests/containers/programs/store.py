@@ -1,7 +1,5 @@
 """`store.py ADDRESS` runs an S3 server until its input ends. Prints the environment of its clients as JSON."""
 
-from __future__ import annotations
-
 import json
 import sys
 

@@ -1,7 +1,5 @@
 """A cluster in network namespaces, one path to it, and the faults. Clients can reach all announced addresses too."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator

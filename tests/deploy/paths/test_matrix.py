@@ -3,8 +3,6 @@
 The control is a client of a healthy broker on the same path. Its gap is the time in which the cluster or the path did not serve.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """For tests/options: an agent of any protocol that disconnects during its first attempt."""
 
-from __future__ import annotations
-
 from broker_node.features.agent_protocols.attempt import Attempt
 from broker_node.features.agent_protocols.proxy import CoroutineQueue
 from broker_node.features.agent_protocols.worker import Worker

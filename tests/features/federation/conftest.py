@@ -1,7 +1,5 @@
 """Two sites with a link, as single brokers and as clusters."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from typing import Any

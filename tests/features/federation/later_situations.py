@@ -1,7 +1,5 @@
 """Messages that wait for a peer, for tests/access/test_later.py."""
 
-from __future__ import annotations
-
 from broker_node.features.federation.queue import BATCHES
 from tests.features.federation.linked_sites import FederatedSite, Wire
 from tests.mailbox.mailbox_with_users import good

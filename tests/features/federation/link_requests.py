@@ -1,7 +1,5 @@
 """Requests that cross a link between two sites: messages, tasks, and forged calls."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

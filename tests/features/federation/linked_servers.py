@@ -1,7 +1,5 @@
 """Settings for two real servers with a link, and functions that wait for its effects."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final

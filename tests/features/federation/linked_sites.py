@@ -1,7 +1,5 @@
 """Clusters in this process, each with a clock of its own, and links between them whose bytes the test moves."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A network with a limited speed between two sites, on their test clocks."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """A parent in `us` whose subtasks are in `eu`, with the requests of both workers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from mq9.testing.broker import InProcessClient

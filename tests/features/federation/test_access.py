@@ -1,7 +1,5 @@
 """Grants, the content policy, owner tokens and the audit log hold across a link, also if the peer does not follow the rules."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Framework agents, the command line and an earlier release, across a link of real servers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """The clients of all languages, and the console, with addresses in another cluster."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

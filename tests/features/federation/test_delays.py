@@ -1,7 +1,5 @@
 """Delays and task groups with an address in another cluster."""
 
-from __future__ import annotations
-
 from mq9.testing.broker import header_block
 from tests.features.federation.link_requests import submit
 from tests.features.federation.linked_sites import FederatedSite, Wire

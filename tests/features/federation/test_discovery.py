@@ -1,7 +1,5 @@
 """The grants of both clusters select the agents that a search finds."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Fair keys of messages from another cluster."""
 
-from __future__ import annotations
-
 from tests.features.federation.linked_sites import FederatedSite, Wire
 
 

@@ -1,7 +1,5 @@
 """No message in the outbox refers to a file of its own cluster."""
 
-from __future__ import annotations
-
 import json
 
 from broker_node.features.federation.wire import Letter

@@ -1,7 +1,5 @@
 """The guard of a mailbox decides about the subtasks from another cluster."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """The refusal of a late answer from another cluster names no user."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The live output of a task in another cluster."""
 
-from __future__ import annotations
-
 from tests.features.federation.link_requests import FETCH, submit
 from tests.features.federation.linked_sites import FederatedSite, Wire
 

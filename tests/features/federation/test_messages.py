@@ -1,7 +1,5 @@
 """Messages between clusters: options, refusals, limits, and a peer that is away."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """What an operator does: the setup of the manual, the Compose example, the Helm values, monitoring, and a change to workers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -3,8 +3,6 @@
 Each of the two clusters has three brokers. Their links have TLS, and a round trip of 80 ms.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from contextlib import AsyncExitStack

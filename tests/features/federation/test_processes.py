@@ -1,7 +1,5 @@
 """Real servers with a link over TCP: its setup, the mistakes in it, and exactly once while processes and the link fail."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter
@@ -9,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import pytest
 
@@ -39,8 +37,6 @@ from tests.support.certificates import Authority
 from tests.support.ports import free_ports
 from tests.support.releases import BY_NAME, packages_of, running_in
 from tests.support.server import COMMAND, ServerProcess
-
-T = TypeVar("T")
 
 LANES: Final = 4
 
@@ -221,7 +217,7 @@ async def test_status_names_each_mistake(
 # --- Exactly once -----------------------------------------------------------------------------------------------------
 
 
-async def patiently(request: Callable[[], Awaitable[T]]) -> T:
+async def patiently[T](request: Callable[[], Awaitable[T]]) -> T:
     while True:
         with suppress(UnavailableError):
             return await request()

@@ -1,7 +1,5 @@
 """The queues of one remote mailbox: priorities, a full mailbox, and the purge."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """A broker without a link sends its batches through one that has a link."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_node.features.federation.link import FIRST_BATCH_SIZES

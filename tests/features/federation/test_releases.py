@@ -1,7 +1,5 @@
 """A server with the outbox of release 0.8, which has one queue, and a peer that still runs it."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

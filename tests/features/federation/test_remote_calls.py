@@ -1,7 +1,5 @@
 """The rights in the calls of a remote task's caller, names of agents, and conversations."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

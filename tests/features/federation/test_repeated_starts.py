@@ -1,7 +1,5 @@
 """A repeated input starts no subtask that the peer has had, and each that it has not had."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """A task's msg_id that comes again with another input, from another cluster."""
 
-from __future__ import annotations
-
 from mq9.testing.broker import header_block
 from tests.features.federation.linked_sites import FederatedSite, Wire
 

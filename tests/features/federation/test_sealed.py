@@ -1,7 +1,5 @@
 """Sealed messages and tasks between two real servers."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Random schedules of cuts, changes of leaders, restores, copies and wrong clocks: each message arrives once, or is refused."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from typing import Final, NamedTuple

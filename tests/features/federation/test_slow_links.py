@@ -1,7 +1,5 @@
 """A slow link is used fully, carries nothing twice, and lets calls pass. Times are simulated."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import pytest

@@ -1,7 +1,5 @@
 """What a parent knows of a remote subtask during an outage, and after a restore of the peer."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Subtasks in another cluster: once, through outages, and bound to their parents."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tasks, sessions and DISCOVER across clusters."""
 
-from __future__ import annotations
-
 import json
 
 from mq9.testing.broker import header_block

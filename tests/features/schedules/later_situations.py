@@ -1,7 +1,5 @@
 """Schedules, for tests/access/test_later.py."""
 
-from __future__ import annotations
-
 from broker_node.features.schedules.schedules import RUNS
 from tests.mailbox.mailbox_with_users import good
 from tests.support.later import BrokersWithUsers, Running, Situation

@@ -1,7 +1,5 @@
 """A broker with the test clock, for tests of schedules."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The rules of docs/build/scheduling.md with one broker, whose clock the tests move."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final

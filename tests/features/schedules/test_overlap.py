@@ -1,7 +1,5 @@
 """A schedule can skip its runs while its latest task is open."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Each time runs once while real brokers are killed, and after a single broker has become several workers."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Final

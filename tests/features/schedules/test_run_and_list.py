@@ -1,7 +1,5 @@
 """SCHEDULE.RUN, and the schedules of all mailboxes."""
 
-from __future__ import annotations
-
 from tests.mailbox.mailbox_with_users import MailboxWithUsers, good, on_both
 
 

@@ -1,7 +1,5 @@
 """The schedules of one user leave places and time for the others."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_node.features.schedules.places import SchedulePlaces

@@ -1,7 +1,5 @@
 """A schedule without a name replaces no different one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Schedules after a clock that was wrong for a while (docs/design/mailboxes.md#schedules)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any

@@ -1,7 +1,5 @@
 """A year in a cluster, compared with a simple model: three zones, downtimes, pauses, changes of the leader and of the clock."""
 
-from __future__ import annotations
-
 import random
 from bisect import bisect_right
 from collections import Counter

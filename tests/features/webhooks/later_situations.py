@@ -1,7 +1,5 @@
 """Webhooks, for tests/access/test_later.py."""
 
-from __future__ import annotations
-
 from broker_node.features.webhooks.webhooks import CALLS
 from tests.features.webhooks.recorded_calls import NETWORKS, RecordingSender, ack, fetch
 from tests.mailbox.mailbox_with_users import good

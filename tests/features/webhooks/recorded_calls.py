@@ -1,7 +1,5 @@
 """Brokers with a simulated clock, whose webhooks send nothing: the test sees the calls, and decides their outcomes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from functools import partial

@@ -1,7 +1,5 @@
 """When a mailbox calls its webhook. The clock is simulated."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from itertools import pairwise

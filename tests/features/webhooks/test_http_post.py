@@ -1,7 +1,5 @@
 """One request, to a receiver of the test."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """The check that runs after every test (tests/support/idle.py) finds a call that has not ended, in another process."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

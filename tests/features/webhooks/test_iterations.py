@@ -1,7 +1,5 @@
 """Many webhooks of one user delay nobody."""
 
-from __future__ import annotations
-
 from itertools import count, islice
 
 import pytest

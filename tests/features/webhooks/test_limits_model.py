@@ -1,7 +1,5 @@
 """Random events in a mailbox with limits: work waits exactly when a FETCH gets a message, and no key exceeds its limit."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The webhooks of all mailboxes."""
 
-from __future__ import annotations
-
 from tests.mailbox.mailbox_with_users import MailboxWithUsers, good, on_both
 
 

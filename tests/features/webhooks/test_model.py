@@ -1,7 +1,5 @@
 """Random senders, workers, failures and changes of leader, compared with a model of the work that waits."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 from math import inf

@@ -1,7 +1,5 @@
 """The rule for addresses and URLs. These tests open no connection and resolve no name."""
 
-from __future__ import annotations
-
 import pytest
 
 from mq9.common.config.settings import resolve

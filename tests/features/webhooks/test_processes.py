@@ -1,7 +1,5 @@
 """A real broker calls a real receiver, which verifies the calls with the official library of Standard Webhooks."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """A webhook announces each new question once. The clock is simulated."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """A line with the name of a file, and its content: it is refused with a reason, or the registry can judge each of its agents."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import msgspec

@@ -1,7 +1,5 @@
 """A zone, a time and a cron expression: they are refused, or the times of the expression grow."""
 
-from __future__ import annotations
-
 from broker_node.base.cron import Cron, parse_cron, parse_zone
 from mq9.errors import RequestError
 

@@ -1,7 +1,5 @@
 """JetStream requests on one connection, each on a line `SUBJECT|BODY|HEADER;HEADER|REPLY`: none causes an internal error."""
 
-from __future__ import annotations
-
 from mq9.nats.replies import publish
 from tests.fuzz.brokers import watched_rig
 from tests.mailbox.leaps import leap

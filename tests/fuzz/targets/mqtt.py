@@ -1,7 +1,5 @@
 """The bytes of an MQTT client: the parser finds the same packets with any cuts, and none of them causes an internal error."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from broker_node.clients.connection import Connection

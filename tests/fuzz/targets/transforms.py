@@ -1,7 +1,5 @@
 """A source, a destination and a subject: the transform is refused, or its `pattern`, which grants must allow, has the result."""
 
-from __future__ import annotations
-
 from broker_node.protocols.jetstream.streams.subjects import is_literal, is_valid
 from broker_node.protocols.jetstream.streams.transform import Transform
 from mq9.nats.subjects import matches

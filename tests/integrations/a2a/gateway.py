@@ -1,7 +1,5 @@
 """The fixture that starts `mq9 a2a` as a process, and the header that its clients send."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path

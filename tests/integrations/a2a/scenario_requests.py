@@ -1,7 +1,5 @@
 """Builds the A2A request that selects a scenario of scenarios.py."""
 
-from __future__ import annotations
-
 import uuid
 
 from a2a.helpers import new_text_part

@@ -5,8 +5,6 @@ docs/contributing/conformance.md has the commands that run the TCK against this 
     python -m tests.integrations.a2a.scenarios [URL]
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Final

@@ -1,7 +1,5 @@
 """A2A agents on mailboxes, and clients of the official SDK that reach them."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import AsyncIterator

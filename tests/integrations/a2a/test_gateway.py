@@ -1,7 +1,5 @@
 """`mq9 a2a`: clients reach agents over HTTP, with the credentials of the broker."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import AsyncIterator

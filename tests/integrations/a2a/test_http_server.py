@@ -1,7 +1,5 @@
 """The connections of the gateway."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 

@@ -1,7 +1,5 @@
 """The HTTPS certificate of the gateway is renewed while it runs."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import ssl

@@ -1,7 +1,5 @@
 """What an A2A caller gets from a function: its memory, its result as text, and its live output."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

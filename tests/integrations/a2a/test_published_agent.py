@@ -1,7 +1,5 @@
 """`mq9.a2a.Mq9A2AAgent`: the A2A interface of the published SDK."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import AsyncIterator

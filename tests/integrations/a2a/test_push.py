@@ -1,7 +1,5 @@
 """Push notifications of `mq9 a2a`, with the client of the official SDK and a receiver on the loopback interface."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import uuid

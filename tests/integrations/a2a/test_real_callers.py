@@ -1,7 +1,5 @@
 """The newest releases of popular callers use the gateway and the MCP server. The tests install them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """For A2A, the question of a subtask is a question of the task, and a task that waits is working."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import AsyncIterator

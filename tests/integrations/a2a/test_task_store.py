@@ -1,7 +1,5 @@
 """A2A servers of the official SDK that store their tasks in mq9. Two of them work like two processes behind one address."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from typing import Any

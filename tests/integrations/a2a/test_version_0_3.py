@@ -1,7 +1,5 @@
 """The gateway answers the requests that clients of A2A 0.3 send."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import uuid

@@ -7,8 +7,6 @@ The tools: `search` and `send` report to the model server, and `send` needs an a
 `ask_helper` and `transfer_to_helper` start a subtask.
 """
 
-from __future__ import annotations
-
 # ruff: noqa: PLC0415  # a process imports only its own framework
 import asyncio
 import gc

@@ -1,7 +1,5 @@
 """Graphs of LangGraph that ask for an approval: one for each way to ask."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from functools import partial

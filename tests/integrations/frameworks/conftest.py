@@ -1,7 +1,5 @@
 """Workers of each framework as processes, which a test can kill."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A conversation with an agent whose worker runs in this process, and its fixture."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from typing import Any

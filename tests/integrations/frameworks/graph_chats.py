@@ -1,7 +1,5 @@
 """Conversations with a graph of LangGraph, whose model is that of model_server.py."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

@@ -4,8 +4,6 @@ The last message of the user is the plan: `plan([("search", "a"), ("search", "b"
 of tools. The response after the last turn is a text that quotes the results. Each tool has one argument, `text`.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 import threading

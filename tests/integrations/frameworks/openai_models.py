@@ -1,7 +1,5 @@
 """Models and agents for tests of the OpenAI Agents SDK."""
 
-from __future__ import annotations
-
 import secrets
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An agent of Pydantic AI that works and pays, and logs each of its calls."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from pydantic_ai import Agent, Tool

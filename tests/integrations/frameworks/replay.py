@@ -1,7 +1,5 @@
 """Runs an agent in a simulated task, first with its real calls, and then with the stored ones."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

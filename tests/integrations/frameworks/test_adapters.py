@@ -1,7 +1,5 @@
 """What all adapters promise. Each test runs with each framework, whose worker is another process."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from pathlib import Path

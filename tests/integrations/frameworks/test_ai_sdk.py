@@ -1,7 +1,5 @@
 """The adapter for the AI SDK, which shares no code with those for Python."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Yes, no and an unusable answer, through each channel to each kind of agent."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """What a person has approved is what happens: after a failure, and after a change of the code."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Only the approvers of an adapter's question can answer it, and the program learns who has."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A function catches the error of an agent. Each replay, in a new process, must see it again."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

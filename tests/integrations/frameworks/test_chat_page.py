@@ -1,7 +1,5 @@
 """The example with `useChat` in a real browser: agents of each framework, approvals, stop, reload, and a killed worker."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Conversations in the session mailbox, provider errors and shared budgets. The workers run in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

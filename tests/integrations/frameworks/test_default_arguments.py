@@ -1,7 +1,5 @@
 """An approval shows the default arguments with which its tool will run."""
 
-from __future__ import annotations
-
 import json
 import math
 from typing import Any

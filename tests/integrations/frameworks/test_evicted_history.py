@@ -1,7 +1,5 @@
 """A conversation continues when the broker has evicted the steps of its tasks."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Provider errors and live output in LangChain and Pydantic AI."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

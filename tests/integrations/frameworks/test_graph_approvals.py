@@ -1,7 +1,5 @@
 """Each way in which a graph asks for an approval. The oracle is the same graph without mq9, with the clean answer."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """A function calls graphs several times: for other inputs, as a backup, or to retry."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

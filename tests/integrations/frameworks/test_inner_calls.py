@@ -1,7 +1,5 @@
 """Each call below a durable run is recorded: whoever starts it, and however deep it is."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import secrets

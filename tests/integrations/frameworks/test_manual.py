@@ -1,7 +1,5 @@
 """The program on the page of each framework, and the research agent of the examples."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A tool that a node calls gets its own result in a replay, whatever its arguments and results."""
 
-from __future__ import annotations
-
 import secrets
 from typing import Annotated, Any
 

@@ -1,7 +1,5 @@
 """What only the OpenAI Agents SDK has: hand-offs, guardrails, MCP servers and special tools."""
 
-from __future__ import annotations
-
 import secrets
 import sys
 from typing import Any

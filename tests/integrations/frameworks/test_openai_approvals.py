@@ -1,7 +1,5 @@
 """Each kind of tool of the OpenAI Agents SDK runs once after a yes, and never after a no, as with `Runner.run`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from types import SimpleNamespace

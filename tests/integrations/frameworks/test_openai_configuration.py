@@ -1,7 +1,5 @@
 """Lazy fields, skills and declared hand-offs of the OpenAI Agents SDK work as with `Runner.run`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The OpenAI Agents SDK with streams: typed live output, guardrails, nested runs, and errors of the provider."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Turns with `mq9-parallel`, as the A2A gateway sends them, lose nothing of each other."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """What only Pydantic AI has: results of many types, exceptions that control the agent, and toolsets."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from datetime import date

@@ -1,7 +1,5 @@
 """The suite of Pydantic AI for engines of durable execution. A recovery is a retry of the task."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any, ClassVar

@@ -1,7 +1,5 @@
 """An approval does not change the past of an agent of Pydantic AI. The oracle is the same agent without mq9."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """A replay restores what a skipped step of Pydantic AI has changed outside its result, or stops."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import uuid4
 

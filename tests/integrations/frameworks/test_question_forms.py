@@ -1,7 +1,5 @@
 """Each way of asking shows its text, its schema and its refusal on each way of answering."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

@@ -1,7 +1,5 @@
 """Each adapter with a real model. It needs `llama-server` of llama.cpp, and a small chat model as a file in MQ9_TEST_GGUF."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """What a function finds after the error of an agent, in the first run and in a replay."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A turn of a conversation takes a bounded multiple of its text. bench/chats.py has the figures for long chats."""
 
-from __future__ import annotations
-
 import secrets
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Conversations that an earlier release has left at an approval continue. tests/storage/suspended/record.py writes them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

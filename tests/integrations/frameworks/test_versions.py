@@ -1,7 +1,5 @@
 """An adapter runs only with the release of its framework that it is tested with."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -2,8 +2,6 @@
 
 # ruff: noqa: F811  # `chat` is a fixture
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Watches a task as its caller: waits for a sleep or a question, and reads live output."""
 
-from __future__ import annotations
-
 import mq9
 
 

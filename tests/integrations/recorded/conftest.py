@@ -1,7 +1,5 @@
 """A provider and a worker in this process, and a plain agent loop on the SDK of OpenAI."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

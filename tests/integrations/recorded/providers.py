@@ -1,7 +1,5 @@
 """The model server of the adapters' tests, with the APIs of Anthropic and Gemini too."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Each works on the mailbox with the name of its language. The payload has `prompt
 for the model server, and `stream`. Stored tasks replay these programs: change none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

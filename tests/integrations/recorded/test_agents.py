@@ -1,7 +1,5 @@
 """An agent with a recorded client and recorded tools repeats no finished work."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections import Counter

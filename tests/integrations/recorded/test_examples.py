@@ -1,7 +1,5 @@
 """The agents in docs/examples/any-framework, with the newest frameworks and a kill after each call."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Failed requests: a retry sends them again, and a replay follows what the program did about them."""
 
-from __future__ import annotations
-
 import json
 
 import httpx

@@ -1,7 +1,5 @@
 """Recorded calls beside the other features of a task, and what a replay cannot restore."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from contextlib import suppress

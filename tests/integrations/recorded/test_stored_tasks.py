@@ -3,8 +3,6 @@
 tests/storage/suspended/record.py writes the fixtures.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

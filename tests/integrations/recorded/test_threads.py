@@ -1,7 +1,5 @@
 """Frameworks call from threads and event loops of their own, and go on after a run has ended."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import threading

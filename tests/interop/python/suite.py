@@ -6,8 +6,6 @@ each check.
 tests/interop/README.md describes the checks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """Mailboxes with an archive: what clients see, and what happens when the S3-compatible store fails."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The workload of the mailbox model, on a mailbox whose messages move to tiny archived blocks, and from there to S3."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

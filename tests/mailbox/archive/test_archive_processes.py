@@ -1,7 +1,5 @@
 """Servers that are killed while they archive messages, and upload them to an S3-compatible store."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """A copy of a data directory, such as a restored backup, runs beside its original."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An archive moves to a replica of its bucket, or loses objects."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """The archive in an S3-compatible store that saves what it receives, forgets, refuses, and stops to reply."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from pathlib import Path

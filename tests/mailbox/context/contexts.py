@@ -1,7 +1,5 @@
 """Fills a session with messages, and asks for the context of a new message."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A conversation with an agent, on one broker, in a cluster, or in a tenant."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

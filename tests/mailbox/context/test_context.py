@@ -1,7 +1,5 @@
 """`mq9-context`: a message gets earlier messages of its session."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

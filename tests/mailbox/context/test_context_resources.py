@@ -1,7 +1,5 @@
 """A context with the embedding model, the archive and the audit log, and the memory that contexts need."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The index of a large session: its limits, and that building it delays nobody else."""
 
-from __future__ import annotations
-
 import json
 
 import numpy as np

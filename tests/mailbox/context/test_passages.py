@@ -1,7 +1,5 @@
 """A context quotes passages of what was said, with their roles, and uses its budget."""
 
-from __future__ import annotations
-
 import json
 import random
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Begins an attempt with a FETCH, and reports its outcome."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from mq9.testing.broker import InProcessClient

@@ -1,7 +1,5 @@
 """A mailbox whose readers filter by tags, on a broker that counts the messages that it reads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """ACKs that arrive together are processed together. Each of them gets the same reply, and has the same effect, as alone."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """When an attempt ends and when it continues, and what that means for the places of its key, its window and its group."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Random events around attempts: keys, fair keys, files, questions, cancellations and crashes. At the end, nothing remains."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -1,7 +1,5 @@
 """Limits of attempts: their time, their number, the pauses between them, and `at`."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Iterator

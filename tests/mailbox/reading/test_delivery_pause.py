@@ -1,7 +1,5 @@
 """A paused mailbox accepts work, and delivers none."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A connection that closes while its FETCH waits for a commit gets no lease."""
 
-from __future__ import annotations
-
 import pytest
 
 from mq9.testing.broker import InProcessBroker

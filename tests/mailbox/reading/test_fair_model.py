@@ -1,7 +1,5 @@
 """Fair keys and limits with random messages, workers and changes of leader: the rules of docs/build/scheduling.md always hold."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Fair keys and limits on each way into a mailbox and out of it. test_fair_model.py checks the rules with random events."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

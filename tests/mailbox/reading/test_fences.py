@@ -1,7 +1,5 @@
 """Fencing tokens: the lease of a worker survives a lost connection and a restart, and an outdated worker changes nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

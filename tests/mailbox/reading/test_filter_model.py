@@ -1,7 +1,5 @@
 """Groups whose members fetch by random tags, compared with a list of their open messages."""
 
-from __future__ import annotations
-
 import random
 from contextlib import closing
 from dataclasses import dataclass, field

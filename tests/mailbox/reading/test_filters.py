@@ -1,7 +1,5 @@
 """Messages that a reader with tags does not want take no memory, and are read once."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

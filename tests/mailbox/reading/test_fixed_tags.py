@@ -1,7 +1,5 @@
 """For a group with fixed tags, other messages count neither for the lag nor for retention."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Acknowledgements survive a restart, even if an earlier message was removed without one."""
 
-from __future__ import annotations
-
 import pytest
 
 from mq9.testing.broker import InProcessBroker, InProcessClient

@@ -1,7 +1,5 @@
 """A group that has reached its limit of unacknowledged messages."""
 
-from __future__ import annotations
-
 import pytest
 
 from mq9.common.config.limits import FETCH_MESSAGES_MAX, UNACKED_PER_GROUP_MAX

@@ -1,7 +1,5 @@
 """The bookkeeping of a consumer group, without a broker."""
 
-from __future__ import annotations
-
 import gc
 
 import pytest

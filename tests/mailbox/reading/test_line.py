@@ -1,7 +1,5 @@
 """Idle workers cost an event nothing, and are served in order."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

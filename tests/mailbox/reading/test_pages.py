@@ -1,7 +1,5 @@
 """The cursor of QUERY, and the ids that a FETCH without a group returns."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

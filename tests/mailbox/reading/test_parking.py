@@ -1,7 +1,5 @@
 """An event visits only the waiting requests that it can serve, and these keep their positions."""
 
-from __future__ import annotations
-
 import cProfile
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """An acknowledgement without a reply subject needs no `Request`. Its result is that of one with a reply subject."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

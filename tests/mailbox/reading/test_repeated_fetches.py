@@ -1,7 +1,5 @@
 """A FETCH is repeated because its reply was lost: no message waits for a worker that never got it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Waiting workers alternate, and one that has missed the end of a lease gets nothing until it shows a sign of life."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Every reader gets the old or the new message of a key that is being replaced."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """No shortcut of the fetcher leaves a request waiting that could get a message."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

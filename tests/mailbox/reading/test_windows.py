@@ -1,7 +1,5 @@
 """A FETCH with `config.window` stays open: its client gets each message at once, and reports the outcome to its reply subject."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any, ClassVar

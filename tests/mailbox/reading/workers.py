@@ -1,7 +1,5 @@
 """Senders and workers of the mailbox `box`, which use the commands of the protocol."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

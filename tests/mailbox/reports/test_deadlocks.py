@@ -1,7 +1,5 @@
 """Agents that block each other are a problem for the first page of the console."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A mailbox or a quota is reported before it refuses work, and only if the broker cannot make space."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

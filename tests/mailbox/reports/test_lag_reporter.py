@@ -1,7 +1,5 @@
 """The lag of consumer groups is found by a walk over the rows, a limited number at a time."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection
 from typing import Any

@@ -1,7 +1,5 @@
 """TASK.GET with `questions_mark`: one request waits for the events of a task, and for the questions of its subtasks."""
 
-from __future__ import annotations
-
 from tests.mailbox.reports.waiting_tasks import create
 from tests.mailbox.tasks.commands import get, send
 from tests.support.asking import Family

@@ -1,7 +1,5 @@
 """The brokers count the paused mailboxes, although nothing waits in them."""
 
-from __future__ import annotations
-
 from tests.mailbox.mailbox_with_users import MailboxWithUsers, good, on_both
 
 

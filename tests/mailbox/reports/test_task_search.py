@@ -1,7 +1,5 @@
 """The search for tasks in all mailboxes, their details, and the flows between agents."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

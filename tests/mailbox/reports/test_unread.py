@@ -1,7 +1,5 @@
 """Mailboxes that nobody reads are found, and only these."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from broker_node.mailbox.reports.unread import ROUND_S, UNREAD_MS

@@ -1,7 +1,5 @@
 """Why a task waits, and when it is a problem for the first page of the console."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The reports do not visit idle mailboxes, and still have the results of a walk over all rows."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection
 from pathlib import Path

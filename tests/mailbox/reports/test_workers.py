@@ -1,7 +1,5 @@
 """The workers in MAILBOX.INFO."""
 
-from __future__ import annotations
-
 from mq9.testing.broker import InProcessBroker
 
 

@@ -1,7 +1,5 @@
 """Makes tasks wait or fail, and reads what the broker reports about them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker_node.mailbox.reports.lag_reporter import Backlog, LagReporter, total_backlog

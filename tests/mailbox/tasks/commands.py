@@ -1,7 +1,5 @@
 """The basic commands for tasks, as a client of a broker in this process sends them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from mq9.testing.broker import InProcessClient

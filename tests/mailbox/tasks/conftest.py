@@ -1,7 +1,5 @@
 """The fixture for the tests of subtasks, questions, files and reruns."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

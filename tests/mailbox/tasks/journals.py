@@ -1,7 +1,5 @@
 """Writes and reads what a task keeps between runs: steps, snapshots, signals and clean-ups."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from mq9.testing.broker import InProcessClient, header_block

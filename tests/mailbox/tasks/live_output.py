@@ -1,7 +1,5 @@
 """A broker and an open task, for tests of live output."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A Hypothesis state machine that compares the tasks of a broker with task_oracle.py."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A caller (eve), who may only send to `box`, and workers (boss) for `box`, `talk` and `other`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker_node.storage.interface import Table

@@ -1,7 +1,5 @@
 """TASK.FIND with `answerable`: the open questions that a user may answer."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.mailbox.mailbox_with_users import good

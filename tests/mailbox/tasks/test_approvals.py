@@ -3,8 +3,6 @@
 The tests of HTTP, of federation and of the agent protocols have the ways through their own doors.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Audit events name their task, and never reveal its id."""
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """A task with a step of the kind `cleanup` that ends without a result opens a clean-up task."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

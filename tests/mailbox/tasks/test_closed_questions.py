@@ -1,7 +1,5 @@
 """A late answer learns what came first, and a client learns in advance that it may not answer."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A task that continues goes before the new tasks of its priority."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """TASK.HISTORY and TASK.USAGE: who reads which entries, the order of turns, and the claims of model calls."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A task that one worker cannot open goes to the others, and fails when all have refused it."""
 
-from __future__ import annotations
-
 from mq9.testing.broker import InProcessClient
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.commands import fetch, send

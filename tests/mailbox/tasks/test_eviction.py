@@ -1,7 +1,5 @@
 """Finished tasks make space for new ones, in a known order, and a caller learns what is gone."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """A default agent works on far beyond the size of its mailbox, with a real server and a real disk."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from typing import Any

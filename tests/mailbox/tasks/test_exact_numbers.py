@@ -1,7 +1,5 @@
 """The broker passes on the numbers of questions, answers and results as they are written."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """The caller of a task group learns which of its tasks wait for an answer."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker_node.storage.interface import Table

@@ -1,7 +1,5 @@
 """The caller of a task group sees the questions of the subtasks of its tasks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker_node.storage.interface import Table

@@ -1,7 +1,5 @@
 """With `mq9-inherit-priority`, subtasks get the priority of their parent."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.mailbox.mailbox_with_users import good

@@ -1,7 +1,5 @@
 """Labels of live output in the broker, compared with a plain list of the parts."""
 
-from __future__ import annotations
-
 import random
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A snapshot that is too large for a request is an object of its task."""
 
-from __future__ import annotations
-
 from broker_node.storage.interface import Table
 from mq9.common.config.limits import (
     OBJECT_PART_BYTES_MAX,

@@ -1,7 +1,5 @@
 """No answer counts for a question that was asked after it was sent."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A request can name the task that its sender has seen, and the task says who has changed it."""
 
-from __future__ import annotations
-
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.journals import MISMATCH, V1, begin, report
 from tests.mailbox.tasks.task_mailboxes import TaskMailboxes

@@ -1,7 +1,5 @@
 """Live output: parts, summaries and cursors, their memory, and what they write."""
 
-from __future__ import annotations
-
 import json
 import random
 from contextlib import closing

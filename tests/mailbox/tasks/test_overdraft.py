@@ -1,7 +1,5 @@
 """A limit refuses only new work: every operation of an accepted task succeeds at every limit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import product
 

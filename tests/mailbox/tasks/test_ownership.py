@@ -1,7 +1,5 @@
 """Tasks belong to the groups of a mailbox's workers. A reader decides nothing about them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

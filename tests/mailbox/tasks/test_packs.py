@@ -1,7 +1,5 @@
 """The broker packs a completed task that has a session. Readers get the same replies, and the mailbox counts the bytes right."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Questions with choices, a type or a deadline, also those of descendants."""
 
-from __future__ import annotations
-
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.commands import send
 from tests.mailbox.tasks.task_mailboxes import TaskMailboxes

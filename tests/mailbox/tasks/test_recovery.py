@@ -1,7 +1,5 @@
 """A retry repeats no finished work: in a task group, after a clean-up, and from a dead letter."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Only a reader of the mailbox gets the text of an exception."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """TASK.RETRY, and what the broker keeps of a task that has failed."""
 
-from __future__ import annotations
-
 import json
 
 from mq9.common.config.limits import SUBTASK_CHECK_S, TASK_ATTEMPTS_KEPT, TRACEBACK_BYTES_MAX

@@ -1,7 +1,5 @@
 """Signals: named values for a task that has not ended."""
 
-from __future__ import annotations
-
 import pytest
 
 from mq9.common.config.limits import (

@@ -1,7 +1,5 @@
 """Random steps between the lease of a new task and its commit: no task is lost, and no worker gets one that is not durable."""
 
-from __future__ import annotations
-
 import json
 import random
 

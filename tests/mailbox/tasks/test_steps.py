@@ -1,7 +1,5 @@
 """The steps of a task: how a worker stores and reads them, and what a retry keeps."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Subtasks: the same child for the same call, cancellation, the tree, rights and limits."""
 
-from __future__ import annotations
-
 import pytest
 
 from mq9.common.config.limits import SUBTASK_CHECK_S, SUBTASK_DEPTH_MAX, SUBTASKS_MAX

@@ -1,7 +1,5 @@
 """Inputs and results with fields and files (mq9-files)."""
 
-from __future__ import annotations
-
 import json
 
 from mq9.common.config.limits import SUBTASK_CHECK_S, TASK_FILES_MAX

@@ -1,7 +1,5 @@
 """Task groups: their counters, the order of their ends, their cancellation and their expiry."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterator

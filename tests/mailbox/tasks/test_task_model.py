@@ -1,7 +1,5 @@
 """Random work on tasks, with crashes of workers and of the broker: the replies must be those of the oracle."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from hypothesis import strategies as st

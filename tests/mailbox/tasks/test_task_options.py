@@ -1,7 +1,5 @@
 """The options of a task apply to each later message of it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Most tasks take shortcuts through the broker. The results are those of the ordinary way."""
 
-from __future__ import annotations
-
 from itertools import product
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Many callers wait for tasks: their places, their replies in slices, and WAIT.END."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any, Final

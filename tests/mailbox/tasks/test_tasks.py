@@ -1,7 +1,5 @@
 """Tasks: their states, events and results, for workers that know tasks and for those that do not."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

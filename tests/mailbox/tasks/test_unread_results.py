@@ -1,7 +1,5 @@
 """New work never evicts a result that nobody has got, or a task that has failed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """No retry repeats work whose compensation has neither succeeded nor been waived."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Random requests of workers and callers share commits, and some commits are lost. No task waits for ever, and nothing stays."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import Callable

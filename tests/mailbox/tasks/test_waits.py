@@ -1,7 +1,5 @@
 """A task waits without a worker: for a time, or for its children. test_signals.py has the waits for signals."""
 
-from __future__ import annotations
-
 import pytest
 
 from mq9.common.config.limits import CHILD_PAUSE_S, CHILD_PROBE_S_MIN, DELAY_S_MAX

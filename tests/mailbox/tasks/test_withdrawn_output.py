@@ -1,7 +1,5 @@
 """Live output that a worker withdraws with `first`, and that of a task that waits."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from mq9.common.config.limits import OUTPUT_KEEP_S

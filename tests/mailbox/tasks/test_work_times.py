@@ -1,7 +1,5 @@
 """A tree says how long workers have had each task, without its waits and pauses."""
 
-from __future__ import annotations
-
 from mq9.common.config.limits import TASK_ATTEMPTS_KEPT
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.journals import MISMATCH, V1, V2, report

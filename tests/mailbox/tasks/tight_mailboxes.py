@@ -1,7 +1,5 @@
 """A desk whose mailboxes reach one of the limits after SPACE bytes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker_node.storage.interface import StoreStat

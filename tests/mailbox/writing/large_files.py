@@ -1,7 +1,5 @@
 """An object for tests that speak the protocol."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

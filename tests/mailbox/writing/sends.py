@@ -1,7 +1,5 @@
 """Acknowledges messages of the mailbox `in` with `sends`, and reads what was stored."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from mq9.testing.broker import InProcessClient

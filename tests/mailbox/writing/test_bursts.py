@@ -1,7 +1,5 @@
 """Consecutive SENDs are stored together, with the same results as one by one. See also test_model.py."""
 
-from __future__ import annotations
-
 import random
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Each way of a SEND gets the same answer from capacity.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """A delayed message with mq9-debounce cancels the earlier one with its key."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_node.storage.interface import Table

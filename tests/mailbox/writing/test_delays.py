@@ -1,7 +1,5 @@
 """Delayed messages and tasks that are canceled and moved."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from dataclasses import dataclass

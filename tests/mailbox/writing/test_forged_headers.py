@@ -1,7 +1,5 @@
 """Senders cannot set the headers that state the origin of a dead letter."""
 
-from __future__ import annotations
-
 import pytest
 
 from mq9.testing.broker import InProcessBroker

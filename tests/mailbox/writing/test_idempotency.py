@@ -1,7 +1,5 @@
 """Idempotency ids: a message that is sent again is stored once, and neighbouring ids share a row."""
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Files that messages and results refer to: they are readable exactly as long as something refers to them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A file survives kill -9, a backup, and the conversion to workers, where its dead letter is in another slot."""
 
-from __future__ import annotations
-
 import base64
 import json
 import random

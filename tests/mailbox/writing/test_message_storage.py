@@ -1,7 +1,5 @@
 """The header mq9-storage: each message of a mailbox chooses where it is stored."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Random runs to many mailboxes have the same results in C, in Python, and one message after the other."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

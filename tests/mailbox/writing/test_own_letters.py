@@ -1,7 +1,5 @@
 """A mailbox that names no dead-letter mailbox keeps its dead letters in a place of its own."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, cast
 

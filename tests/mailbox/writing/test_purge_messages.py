@@ -1,7 +1,5 @@
 """An operator finds dead letters, and empties mailboxes."""
 
-from __future__ import annotations
-
 from tests.mailbox.mailbox_with_users import MailboxWithUsers, good, on_both, purge
 
 

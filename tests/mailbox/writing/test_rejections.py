@@ -1,7 +1,5 @@
 """Messages of a run with the same problem are rejected together, with the same replies as one by one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A request that was stored succeeds when it is repeated, whatever its session permits by then."""
 
-from __future__ import annotations
-
 import pytest
 
 from mq9.testing.broker import InProcessBroker, header_block

@@ -1,7 +1,5 @@
 """Mailboxes that work for months: acknowledged and expired messages make space for new ones, and others never disappear."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A returned dead letter reaches only the group that gave it up, and its end is remembered."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Messages that are stored in the commit of another change: `sends`, sessions, and tasks for the best agent."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Messages that are stored in other mailboxes in the commit of their cause, on a broker without a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

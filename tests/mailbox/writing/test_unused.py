@@ -1,7 +1,5 @@
 """Each user has a share of a mailbox for unused uploads and empty task groups. The owner sees and removes them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

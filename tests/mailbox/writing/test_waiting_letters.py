@@ -1,7 +1,5 @@
 """Dead letters whose author lacks a right wait, and nobody else waits with them."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.mailbox.later_situations import kill, take

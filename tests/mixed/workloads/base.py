@@ -1,7 +1,5 @@
 """What all workloads have in common: numbered operations, the record of their confirmations, and the steps of a round."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field

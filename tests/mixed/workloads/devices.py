@@ -1,7 +1,5 @@
 """MQTT: devices publish to persistent sessions, a stream, a mailbox and a retained message."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from functools import partial

@@ -1,7 +1,5 @@
 """Mailboxes, and the messages that a change in one mailbox causes in others: outputs, sessions, dead letters, schedules."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

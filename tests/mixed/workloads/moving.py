@@ -1,7 +1,5 @@
 """A client that is busy with one mailbox, so that its connection moves to the leader of this mailbox."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

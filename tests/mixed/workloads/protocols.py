@@ -1,7 +1,5 @@
 """AMQP, Kafka and HTTP, with their usual client libraries."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

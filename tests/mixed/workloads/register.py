@@ -4,8 +4,6 @@ Each value names its writer and the revision that it replaces. So the revisions 
 the history is linearizable if this order agrees with real time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """Agents with steps: random programs, whose promises programs.py checks."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """JetStream with nats-py: watches of a bucket, a stream with a source, and a work queue."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from typing import Any, Final, NamedTuple

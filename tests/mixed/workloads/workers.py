@@ -1,7 +1,5 @@
 """Functions that `client.work` runs: for tasks, task groups, files and fair keys."""
 
-from __future__ import annotations
-
 import io
 import math
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Brokers in this process for AMQP clients."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

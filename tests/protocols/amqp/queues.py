@@ -1,7 +1,5 @@
 """Declares a queue, publishes numbered messages, and reads the numbers of deliveries."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from pamqp.commands import Queue

@@ -1,7 +1,5 @@
 """An AMQP client of a broker in this process, with a real connection and no socket. pamqp reads and writes all of its frames."""
 
-from __future__ import annotations
-
 import itertools
 from functools import partial
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Publishing and consuming, frame by frame."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """What consumers get: before the limits of their queue, evenly, and in time. differential/ compares the rest with RabbitMQ."""
 
-from __future__ import annotations
-
 import json
 import random
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Messages that only a waiting consumer may get arrive although commits and links take time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial

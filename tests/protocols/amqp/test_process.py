@@ -1,7 +1,5 @@
 """The program of the guide, the login over TLS, and the stop of a real broker."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

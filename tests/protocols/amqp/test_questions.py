@@ -1,7 +1,5 @@
 """A caller gets the questions of its task and of the subtasks, and answers them."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

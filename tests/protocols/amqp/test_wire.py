@@ -1,7 +1,5 @@
 """Properties arrive exactly, and corrupt input causes only AmqpError."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from datetime import UTC, datetime
 from decimal import Decimal

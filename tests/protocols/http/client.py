@@ -1,7 +1,5 @@
 """An HTTP client with a new connection for each request. It compares requests and replies with the OpenAPI description."""
 
-from __future__ import annotations
-
 import json
 import re
 import ssl

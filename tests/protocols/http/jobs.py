@@ -1,7 +1,5 @@
 """Fixtures: an HTTP server with a tenant, and a task in one of its mailboxes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count
 from typing import Any

@@ -1,7 +1,5 @@
 """Credentials, grants, tenants and quotas of HTTP clients, with TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """Each request can reach another broker."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Connections that stand still keep no place."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

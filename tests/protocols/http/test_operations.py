@@ -1,7 +1,5 @@
 """Messages and tasks over HTTP, on a server without access control."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """The page and the configuration of nginx in the manual, with a real browser and a cluster."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

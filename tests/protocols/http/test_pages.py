@@ -1,7 +1,5 @@
 """What the token of a task permits, and what it does not."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tasks by their idempotency keys and by filters, in a tenant."""
 
-from __future__ import annotations
-
 from tests.protocols.http.jobs import Job, job, site  # noqa: F401  # fixtures
 
 

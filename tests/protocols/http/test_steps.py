@@ -1,7 +1,5 @@
 """Steps, waits, subtasks and signals over HTTP. Users of a tenant and a caller with one grant share a broker in this process."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

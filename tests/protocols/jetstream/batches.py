@@ -1,7 +1,5 @@
 """The stream `S` for tests of batches and schedules, and the headers of their messages."""
 
-from __future__ import annotations
-
 import base64
 
 from tests.protocols.jetstream.clients import JsClient

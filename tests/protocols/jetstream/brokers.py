@@ -1,7 +1,5 @@
 """Clusters in this process with JetStream clients, in which streams can move."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

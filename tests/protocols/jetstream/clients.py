@@ -1,7 +1,5 @@
 """A JetStream client for a broker in this process."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import count
 from typing import Any, NamedTuple

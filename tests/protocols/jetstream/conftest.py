@@ -1,7 +1,5 @@
 """Clients for tests of JetStream: one in this process, and nats-py with a real server."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import nats

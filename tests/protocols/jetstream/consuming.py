@@ -1,7 +1,5 @@
 """What the tests of consumers share: a stream `S` with the subjects `s.>`, and its consumer `C`."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from tests.protocols.jetstream.clients import JsClient, Message

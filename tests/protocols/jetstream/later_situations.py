@@ -1,7 +1,5 @@
 """What streams do later for the user who has configured them."""
 
-from __future__ import annotations
-
 from broker_node.protocols.jetstream.streams.copies import MIRROR, SOURCE
 from broker_node.protocols.jetstream.streams.republish import REPUBLISHING
 from broker_node.protocols.jetstream.streams.rights import STORING

@@ -1,7 +1,5 @@
 """Builds the requests that mq9 and nats-server both get, and starts that nats-server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

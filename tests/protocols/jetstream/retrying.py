@@ -1,10 +1,8 @@
 """Connects nats-py to a real cluster, and repeats requests while its brokers fail."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import nats
 from nats.aio.client import Client
@@ -14,7 +12,6 @@ from tests.meta.cluster import until
 
 TIMEOUT_S: Final = 3.0  # after it, the outcome of an update is unknown
 FAILURES: Final = (nats.errors.Error, TimeoutError, OSError)
-T = TypeVar("T")
 
 
 async def _ignore(_: Exception) -> None:
@@ -34,7 +31,7 @@ async def connect(cluster: Cluster, number: int) -> Client:
     )
 
 
-async def repeated(request: Callable[[], Awaitable[T]]) -> T:
+async def repeated[T](request: Callable[[], Awaitable[T]]) -> T:
     """The result of a request that can be repeated. On a busy machine, a slot can be without a leader at any time."""
     results: list[T] = []
 

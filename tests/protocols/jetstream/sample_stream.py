@@ -1,7 +1,5 @@
 """Creates a small stream with a consumer on a real server, for tests that display it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.support.raw import RawClient

@@ -1,7 +1,5 @@
 """A model of a stream, and random changes that are applied to it and to a real stream."""
 
-from __future__ import annotations
-
 import copy
 import json
 import random

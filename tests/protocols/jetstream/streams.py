@@ -1,7 +1,5 @@
 """Creates, fills and reads the streams of a broker in this process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Grants, audit events and the content policy for streams."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """A stream in memory gets replicas by an update, which moves it to the disk."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Details on which the official clients rely, and which their test suites have shown."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

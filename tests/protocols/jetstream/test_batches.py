@@ -1,7 +1,5 @@
 """Atomic batches, fast batches, counters and schedules."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Batches and schedules when the leader changes, and when a real server is killed."""
 
-from __future__ import annotations
-
 import json
 
 import nats

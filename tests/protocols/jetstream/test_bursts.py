@@ -1,7 +1,5 @@
 """Runs of publications, gets, deliveries and ACKs have the same results as single requests."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

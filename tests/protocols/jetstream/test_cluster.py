@@ -1,7 +1,5 @@
 """Streams in a cluster in this process: the directory, reservations, lost links, and deliveries to other brokers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from typing import Any

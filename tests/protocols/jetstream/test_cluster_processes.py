@@ -1,7 +1,5 @@
 """A counter in a bucket, which ten clients raise with conditional updates while brokers are killed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from functools import partial

@@ -1,7 +1,5 @@
 """Random publications, pulls and acknowledgements, with crashes, full disks and changes of leader, against a simple model."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

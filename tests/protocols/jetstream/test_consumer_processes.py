@@ -1,7 +1,5 @@
 """A durable consumer with nats-py and a real server that is killed, and then stopped."""
 
-from __future__ import annotations
-
 import asyncio
 
 import nats

@@ -1,7 +1,5 @@
 """Consumers are created, changed, listed and removed; and they decide which messages stay in some streams."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker_node.storage.interface import Table

@@ -1,7 +1,5 @@
 """Mirrors, sources, and streams that store republished messages."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterator
 from pathlib import Path

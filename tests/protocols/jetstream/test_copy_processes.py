@@ -1,7 +1,5 @@
 """A mirror and a source with nats-py, while real brokers are killed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from functools import partial

@@ -1,7 +1,5 @@
 """A deleted stream is freed without a collection, but not before its late work has ended."""
 
-from __future__ import annotations
-
 import weakref
 
 import pytest

@@ -1,7 +1,5 @@
 """Key-value buckets with nats-py."""
 
-from __future__ import annotations
-
 import asyncio
 
 import nats

@@ -1,7 +1,5 @@
 """Searches and removals by subject that need several steps, or that skip rows of the index."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """Watches and waiting pull requests continue at once when their stream, or their client, moves to another broker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Object stores with nats-py."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

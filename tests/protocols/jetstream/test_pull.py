@@ -1,7 +1,5 @@
 """Pull requests, their statuses, and all kinds of acknowledgements."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

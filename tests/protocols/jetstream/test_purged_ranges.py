@@ -1,7 +1,5 @@
 """Large removals hide their messages at once, from all readers, and delete the rows later."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Push consumers, among them the ordered ones with which clients watch buckets."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

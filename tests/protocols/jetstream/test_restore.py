@@ -1,7 +1,5 @@
 """Clients that return after a restore with ids and sequences of lost messages miss no new message."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """From a subject to its handler on one broker: names, errors, lists, and the outlet."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

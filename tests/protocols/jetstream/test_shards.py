@@ -1,7 +1,5 @@
 """Streams and their clients continue when shards merge, split and move."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

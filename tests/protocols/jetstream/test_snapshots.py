@@ -1,7 +1,5 @@
 """STREAM.SNAPSHOT and STREAM.RESTORE, as the NATS command line uses them."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode
 from collections.abc import Iterator

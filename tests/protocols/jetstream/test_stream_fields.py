@@ -1,7 +1,5 @@
 """Each field of a request about streams works, or is refused. Conditions with wildcards work with any number of subjects."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

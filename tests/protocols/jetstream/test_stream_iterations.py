@@ -1,7 +1,5 @@
 """No request about streams, and nothing that streams do later, holds the event loop for long."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

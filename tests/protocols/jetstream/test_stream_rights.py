@@ -1,7 +1,5 @@
 """Streams of several users: stopped streams, rollups, the headers of the broker, shares, and the operator."""
 
-from __future__ import annotations
-
 from base64 import b64decode
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Streams: time, large removals, failed commits, quotas, and the view of a stream as a mailbox."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

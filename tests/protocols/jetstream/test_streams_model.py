@@ -1,7 +1,5 @@
 """Random changes of a stream, several in one commit, with restarts and failed commits, compared with a simple model."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.protocols.jetstream.stream_model import Run

@@ -1,7 +1,5 @@
 """The same requests get the same replies from mq9 and from nats-server, except for times and the texts of some errors."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """The functions of subject transforms."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_node.protocols.jetstream.streams.transform import Transform

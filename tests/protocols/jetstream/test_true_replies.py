@@ -1,7 +1,5 @@
 """Replies of JetStream around a change of the leader."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any

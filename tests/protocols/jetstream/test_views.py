@@ -1,7 +1,5 @@
 """Streams as operators and their tools see them: /jsz and the command line."""
 
-from __future__ import annotations
-
 import json
 import urllib.request
 from typing import Any

@@ -1,7 +1,5 @@
 """The requests of an admin client, and those that give a group members and offsets."""
 
-from __future__ import annotations
-
 from broker_node.protocols.kafka import messages as kafka
 from broker_node.protocols.kafka.codec import encode
 from tests.protocols.kafka.raw import RawKafka

@@ -1,19 +1,16 @@
 """The Kafka client libraries for Python behind one interface, so that all of them run the same tests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from threading import Event
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import aiokafka
 import confluent_kafka
 import kafka
 import pytest
 
-T = TypeVar("T")
 TIMEOUT_S = 20
 _NO_PAUSES = {"fetch.wait.max.ms": 20}  # a commit, and the end of a client, wait for its last fetch
 
@@ -228,7 +225,7 @@ class AiokafkaReader:
     def __init__(self, address: str, **options: Any) -> None:
         self.options = {"bootstrap_servers": address, **options}
 
-    def _run(
+    def _run[T](
         self,
         work: Callable[[aiokafka.AIOKafkaConsumer], Coroutine[Any, Any, T]],
         *topics: str,

@@ -1,7 +1,5 @@
 """Prepares a real cluster for Kafka clients: leaders, mailboxes, and a load balancer."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from itertools import count

@@ -1,7 +1,5 @@
 """A broker for Kafka clients."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Runs the test programs of the Kafka clients for Java and Go."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

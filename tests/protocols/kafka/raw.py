@@ -1,10 +1,8 @@
 """A Kafka client that a test controls byte by byte."""
 
-from __future__ import annotations
-
 import socket
 import struct
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from crc32c import crc32c
 
@@ -20,8 +18,6 @@ from broker_node.protocols.kafka.messages import (
     decode_reply,
 )
 from broker_node.protocols.kafka.records import Record, encode_batch
-
-T = TypeVar("T")
 
 _HEADER = struct.Struct(">ihhih")
 
@@ -58,7 +54,7 @@ class RawKafka:
         size = int.from_bytes(self._take(4), "big")
         return self._take(size)[4:] if size else b""
 
-    def call(self, body: tuple[Any, ...], version: int, kind: type[T]) -> T:
+    def call[T](self, body: tuple[Any, ...], version: int, kind: type[T]) -> T:
         """Send a request, and return its reply."""
         self.send(body, version)
         request = Request(_key_of(body), version, 1, body)

@@ -1,7 +1,5 @@
 """Writes and fetches Kafka records, with librdkafka or byte by byte."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import confluent_kafka

@@ -1,7 +1,5 @@
 """Which Kafka clients may connect, and what they may read."""
 
-from __future__ import annotations
-
 import ssl
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Creating topics, reading their settings, and listing groups. differential/ compares the replies with Kafka."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Kafka clients read the audit log, and the audit log contains what they read."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The bytes of a producer become messages, and these become the same records."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from typing import Any

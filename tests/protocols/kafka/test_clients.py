@@ -1,7 +1,5 @@
 """Real Kafka clients read a mailbox from a real broker."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

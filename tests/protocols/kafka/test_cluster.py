@@ -1,7 +1,5 @@
 """Kafka clients on a cluster of three brokers: they connect to one, and read from all."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

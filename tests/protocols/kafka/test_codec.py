@@ -1,7 +1,5 @@
 """The codec accepts or rejects any bytes, and never fails in another way."""
 
-from __future__ import annotations
-
 import struct
 from typing import Any
 

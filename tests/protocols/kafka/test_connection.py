@@ -1,7 +1,5 @@
 """Kafka clients that break rules, or are slow: their connection closes, and the others are not affected."""
 
-from __future__ import annotations
-
 import random
 import struct
 import threading

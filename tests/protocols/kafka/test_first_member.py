@@ -1,7 +1,5 @@
 """When the first member of a group waits for others. The clock of the broker stands still."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

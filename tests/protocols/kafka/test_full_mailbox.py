@@ -1,7 +1,5 @@
 """A full mailbox removes old messages. A Kafka client whose offset is older learns it, and continues as it is configured."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Members of consumer groups: they join, leave and fail. The clock is that of the test."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,10 +1,8 @@
 """Groups and lists of topics on a cluster in this process, while leaders change."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Iterator, Mapping
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import pytest
 from anyio.lowlevel import checkpoint
@@ -32,7 +30,6 @@ from mq9.common.config.limits import KAFKA_TOPICS_LISTED_MAX
 from tests.cluster.in_process_cluster import ClusterBroker, InProcessCluster
 
 pytestmark = pytest.mark.anyio
-T = TypeVar("T")
 SESSION_S = 10
 
 
@@ -73,7 +70,7 @@ class KafkaCluster(InProcessCluster):
             client.begin(ANONYMOUS)
         return self._connections[node]
 
-    async def finish(self, request: Coroutine[Any, Any, T] | asyncio.Task[T]) -> T:
+    async def finish[T](self, request: Coroutine[Any, Any, T] | asyncio.Task[T]) -> T:
         task = asyncio.ensure_future(request)
         while not task.done():
             self.run()

@@ -1,7 +1,5 @@
 """The committed offsets of groups on disk: their limits, and how long the broker keeps them."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

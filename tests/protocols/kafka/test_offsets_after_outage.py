@@ -1,7 +1,5 @@
 """A group cannot use its offsets while its server is off, so it gets time to come back."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

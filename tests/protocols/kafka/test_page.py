@@ -1,7 +1,5 @@
 """The example of docs/connect/kafka.md."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Without access control, the owner tokens of private mailboxes protect them, also from members of the same group."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Kafka producers on one server."""
 
-from __future__ import annotations
-
 import gzip
 import random
 import time

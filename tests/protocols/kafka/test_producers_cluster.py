@@ -1,7 +1,5 @@
 """Kafka producers with several brokers, and the Java producer."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from pathlib import Path

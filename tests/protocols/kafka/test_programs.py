@@ -1,7 +1,5 @@
 """Kafka clients that are not Python libraries: kcat, the Java client and kafka-go."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

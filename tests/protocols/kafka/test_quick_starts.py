@@ -1,7 +1,5 @@
 """The quick starts of frameworks, on a broker that has the first command of docs/connect/kafka.md."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

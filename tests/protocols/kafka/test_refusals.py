@@ -1,7 +1,5 @@
 """A refused batch is not stored, and its producer can go on."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

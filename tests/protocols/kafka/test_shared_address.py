@@ -1,7 +1,5 @@
 """All brokers advertise the address of one load balancer, so a connection reaches any of them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

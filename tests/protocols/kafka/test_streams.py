@@ -1,7 +1,5 @@
 """A stream of JetStream is a topic."""
 
-from __future__ import annotations
-
 from broker_node.protocols.kafka.messages import ErrorCode
 from tests.conftest import MakeServer
 from tests.protocols.jetstream.sample_stream import fill

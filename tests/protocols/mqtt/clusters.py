@@ -1,7 +1,5 @@
 """Clusters in this process for MQTT devices with persistent sessions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker_node.protocols.mqtt.sessions.session_rows import address_of

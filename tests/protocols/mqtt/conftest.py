@@ -1,7 +1,5 @@
 """A broker for MQTT clients, and clients that are only a socket (raw.py)."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The sessions of brokers in this process, used as a conversation uses them: without sockets, and with a manual clock."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from functools import partial

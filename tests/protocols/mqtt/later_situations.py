@@ -1,7 +1,5 @@
 """The queues and the wills of MQTT sessions, for tests/access/test_later.py."""
 
-from __future__ import annotations
-
 import itertools
 
 from broker_node.protocols.mqtt.sessions.session_queue import COLLECTING

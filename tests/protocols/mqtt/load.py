@@ -3,8 +3,6 @@
 paho repeats only what has no acknowledgement. So if the broker loses an acknowledged message, it is missing at the end.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress

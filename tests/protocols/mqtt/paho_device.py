@@ -1,7 +1,5 @@
 """An unmodified paho client as a device, with methods that wait for the answer of the broker."""
 
-from __future__ import annotations
-
 import ssl
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Feeds bytes to the MQTT parser in pieces, for tests and for the fuzzer."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from broker_node.protocols.mqtt.wire.codec import Parser

@@ -11,14 +11,12 @@
 Packets that arrive while a method waits for another kind stay in `device.unread`.
 """
 
-from __future__ import annotations
-
 import itertools
 import socket
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from broker_node.protocols.mqtt.wire import codec
 from broker_node.protocols.mqtt.wire.fields import (
@@ -52,7 +50,6 @@ from broker_node.protocols.mqtt.wire.packets import (
 from tests.support.raw import TIMEOUT_S, Closed
 from tests.support.server import HOST, ServerProcess
 
-T = TypeVar("T")
 _ALL = frozenset(Properties.__struct_fields__)
 
 
@@ -179,7 +176,7 @@ class RawDevice:
         """The next packet. Raises Closed."""
         return self.unread.pop(0) if self.unread else self._receive()
 
-    def next_of(self, kind: type[T]) -> T:
+    def next_of[T](self, kind: type[T]) -> T:
         """The next packet of this kind."""
         index = 0
         while True:

@@ -1,7 +1,5 @@
 """An MQTT client of a broker in this process: a `Link` without a socket, for tests that control the clock and the leaders."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """A2A over MQTT in both directions, with clients in this process."""
 
-from __future__ import annotations
-
 import json
 from itertools import product
 from typing import Any

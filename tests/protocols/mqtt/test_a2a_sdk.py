@@ -1,7 +1,5 @@
 """The SDK of A2A over MQTT and the client of mq9 call each other, on real brokers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The queues of sessions in the report about waiting messages."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from broker_node.mailbox.reports.unread import ROUND_S, UNREAD_MS

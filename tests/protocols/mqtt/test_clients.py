@@ -1,7 +1,5 @@
 """Unmodified MQTT clients: paho, mqtt.js and the mosquitto tools. Also over WebSocket, and with client certificates."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """paho clients on three real brokers, which are killed: devices move to another broker, and lose nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The bytes of MQTT packets: any cuts of the stream, invalid packets, and agreement with paho."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

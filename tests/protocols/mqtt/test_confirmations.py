@@ -1,7 +1,5 @@
 """A PUBACK means that the stream and the sessions have the message, also if the broker of the publisher has missed something."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial

@@ -1,7 +1,5 @@
 """The connection of an MQTT client: its first packet, its deadlines, its limits, and its end."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """The sessions of devices in the web console, in a real browser."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cli.conftest import Cli

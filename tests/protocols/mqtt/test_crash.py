@@ -1,7 +1,5 @@
 """kill -9 of a broker while paho clients publish: nothing with an acknowledgement is lost, and QoS 2 is not doubled."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

@@ -1,7 +1,5 @@
 """What reaches a persistent session: in which order, how much at once, and what again after a lost connection."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Subscriptions to mailboxes: order, groups, leases and limits. The device is at broker a, and broker b leads the mailboxes."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import closing

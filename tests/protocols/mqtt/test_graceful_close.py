@@ -1,7 +1,5 @@
 """A broker that stops replies to all packets that it has read."""
 
-from __future__ import annotations
-
 from broker_node.protocols.mqtt.wire.packets import Disconnect, Publish
 from tests.broker.conftest import Host, host
 from tests.broker.hosted import LAME_DUCK_DEFAULTS

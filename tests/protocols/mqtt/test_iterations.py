@@ -1,7 +1,5 @@
 """Many sessions, filters and retained messages never hold the event loop for long."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

@@ -1,7 +1,5 @@
 """Which MQTT clients may connect: passwords, keys, tokens and certificates, over TLS."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress

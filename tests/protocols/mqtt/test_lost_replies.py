@@ -1,7 +1,5 @@
 """A device gets each message with QoS 2 once and in order, also if messages between the brokers are lost."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 

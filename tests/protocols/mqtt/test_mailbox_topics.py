@@ -1,7 +1,5 @@
 """Devices and agents use the same mailboxes, with real sockets and processes."""
 
-from __future__ import annotations
-
 import io
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The conversion between publications of MQTT and NATS messages."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The checker of sessions in tests/mixed, with invented histories."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.mixed.findings import LOST, REPEATED, WRONG, kinds

@@ -1,7 +1,5 @@
 """What operators have for MQTT clients: `mq9 mqtt`, the monitoring pages, the metrics, and `mq9 cluster up`."""
 
-from __future__ import annotations
-
 import json
 import re
 import urllib.request

@@ -1,7 +1,5 @@
 """Deliveries with QoS 2 whose connection ends between two steps."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from broker_node.protocols.mqtt.wire.packets import Ack, AckKind, Publish

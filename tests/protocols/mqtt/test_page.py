@@ -1,7 +1,5 @@
 """The commands of docs/connect/mqtt.md, and its table of topics."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """What bridges, dashboards and wrongly configured clients send."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Retained messages, and the grants for topics."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """No client gets the rights or the secrets of another one, writes the headers of the broker, or harms a subscriber."""
 
-from __future__ import annotations
-
 import urllib.request
 
 import pytest

@@ -1,7 +1,5 @@
 """Sessions in a cluster in this process, while leaders change, links break and brokers fail."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Each way on which a NATS client publishes reaches the queue of a persistent session."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.protocols.mqtt.raw import Dial

@@ -1,7 +1,5 @@
 """Sessions, their queues and their wills on one broker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path

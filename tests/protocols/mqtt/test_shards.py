@@ -1,7 +1,5 @@
 """Sessions and their devices continue when shards merge, split and move."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

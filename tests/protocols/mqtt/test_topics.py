@@ -1,7 +1,5 @@
 """Topics as subjects: the mapping is reversible, and a filter matches the same messages in both forms."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Publications and subscriptions of connected clients: QoS, options, limits, and NATS clients at the other end."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """MQTT clients of `mq9 server --workers`: all workers have the same port."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 

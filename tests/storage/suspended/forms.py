@@ -3,8 +3,6 @@
 Stored tasks replay these programs: add new ones, and change none.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import mq9

@@ -3,8 +3,6 @@
 Stored tasks replay these programs: add new ones, and change none.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -7,8 +7,6 @@ Each attempt stores the host name of its worker. To keep yours out of the fixtur
 `unshare --map-root-user --uts`, after `hostname localhost`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

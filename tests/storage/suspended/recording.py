@@ -1,7 +1,5 @@
 """Serves a fixture of record.py, at a chosen time after it was written."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

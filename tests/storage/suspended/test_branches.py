@@ -1,7 +1,5 @@
 """Tasks that an earlier release has suspended in concurrent branches finish, and repeat no step."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Tasks that an earlier release has suspended in explicit forms finish, and repeat no step."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Tasks that an earlier release has suspended finish in the present one, and repeat no finished step."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path

@@ -7,8 +7,6 @@ Each change of an offered agent causes a publication on `CHANGED`. The feed then
 and sends the cards that differ from the previous result. A new subscription gets all its cards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

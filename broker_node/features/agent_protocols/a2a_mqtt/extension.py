@@ -9,8 +9,6 @@ A retained card registers its agent. The other events go to these files:
 A *place* is the ORG/UNIT/AGENT at the end of a topic, which names one agent (wire.py).
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import Final

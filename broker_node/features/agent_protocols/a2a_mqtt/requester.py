@@ -6,8 +6,6 @@ asks a question. The answer is the next request. If the agent is silent, a GetTa
 whether it is alive.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from contextlib import suppress

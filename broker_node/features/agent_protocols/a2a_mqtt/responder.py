@@ -7,8 +7,6 @@ question.
 A `Responder` lives for one request. It streams the output of the task, until the task ends or asks.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b32encode
 from hashlib import sha256

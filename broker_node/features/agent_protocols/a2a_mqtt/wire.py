@@ -7,8 +7,6 @@ A *place* is the ORG/UNIT/AGENT of a topic as the end of a subject, in which `//
     default/default/bot    default.default.bot     default.default.bot, or the offered agent `bot`
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 from uuid import uuid4

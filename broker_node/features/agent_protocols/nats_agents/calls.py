@@ -10,8 +10,6 @@ stream of chunks, which an empty message ends:
 Numbers of sections are those of the protocol's specification.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import count

@@ -8,8 +8,6 @@ Its messages stay ordinary publications. The broker only looks at some events of
     a prompt or a status request for one    that agent replies (calls.py)
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import Final

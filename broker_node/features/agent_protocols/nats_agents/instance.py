@@ -7,8 +7,6 @@ A task becomes a prompt. Of the chunks in the reply, a `response` is live output
 result, and a `query` is a question. An empty message ends the reply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final

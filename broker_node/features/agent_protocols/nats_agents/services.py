@@ -3,8 +3,6 @@
 calls.py replies with their descriptions. The broker that leads an agent publishes its heartbeats.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial

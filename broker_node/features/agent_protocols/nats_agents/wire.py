@@ -1,9 +1,7 @@
 """The subjects and messages of the protocol. Numbers of sections are those of its specification."""
 
-from __future__ import annotations
-
 import re
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 from urllib.parse import unquote
 
 import msgspec
@@ -11,8 +9,6 @@ import msgspec
 from mq9.common.files.json_depth import shallow
 from mq9.errors import error
 from mq9.protocol.headers import converted_line, with_lines
-
-T = TypeVar("T")
 
 SERVICE: Final = b"agents"  # also the queue group of the endpoints
 INFO_PREFIX: Final = b"$SRV.INFO.agents."
@@ -76,7 +72,7 @@ class ErrorBody(msgspec.Struct):
     retry_after_s: Annotated[float, msgspec.Meta(ge=0, le=86_400)] | None = None
 
 
-def decode(payload: bytes, kind: type[T]) -> T | None:
+def decode[T](payload: bytes, kind: type[T]) -> T | None:
     """Decode a JSON payload as `kind`. Return None if it is something else."""
     try:
         return msgspec.json.decode(shallow(payload), type=kind)

@@ -14,14 +14,12 @@ paths:
 If the line is empty, a plain message for a known queue of the default exchange skips it.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from itertools import groupby, islice
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -68,7 +66,6 @@ from mq9.errors import Mq9Error, error, from_reply
 from mq9.nats.frames import Publish
 from mq9.protocol.address import hash_token, new_secret, split_token
 
-T = TypeVar("T")
 Routed = Callable[[bool | Failure], None]  # False: no queue takes the message
 
 _GENERATED: Final = "amq.gen-"
@@ -284,7 +281,7 @@ class Routing:
         if self._broker.feature_level < level:
             raise error("UNAVAILABLE", reason=f"{what} needs the newest release on all brokers")
 
-    async def _call(
+    async def _call[T](
         self, command: str, address: bytes, kind: type[T], name: str = "", **fields: Any
     ) -> T:
         """Run a request for the queue or exchange `name`. `fields` are further fields of `Ask`."""

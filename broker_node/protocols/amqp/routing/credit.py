@@ -9,8 +9,6 @@ Storing first means that no crash undoes a delivery. The FETCH is sent again whe
 or when the queue first gets rules.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final, NamedTuple
 

@@ -9,8 +9,6 @@ Routing can need other brokers, so a letter leaves in three steps:
 If a queue is full or a grant is missing, the letters wait, and are tried again in their order.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable

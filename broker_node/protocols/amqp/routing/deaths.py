@@ -4,8 +4,6 @@ RabbitMQ defines its form: an array with one table for each pair of a queue and 
 first. The values stay encoded, as in wire/properties.py, which explains the type letters.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from contextlib import suppress
 from itertools import takewhile

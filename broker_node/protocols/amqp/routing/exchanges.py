@@ -16,8 +16,6 @@ distinguishes its bindings from those of an earlier destination with the same na
 The grants in one call of `require` are alternatives: any one of them is enough.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Iterable
 from functools import cache, partial

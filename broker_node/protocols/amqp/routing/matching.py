@@ -11,8 +11,6 @@ Arguments and headers are compared as `Texts`. Each text begins with its type: `
 for a number, and otherwise the letter of AMQP. Bindings are stored in this form.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final

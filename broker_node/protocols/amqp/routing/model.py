@@ -8,11 +8,9 @@ Brokers of different releases read all of these. `Ask` is a msgpack map, so its 
 their names. The other structs are arrays: only append fields, with defaults.
 """
 
-from __future__ import annotations
-
 import re
 from hashlib import sha256
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -23,8 +21,6 @@ from mq9.common.config import limits
 from mq9.errors import Mq9Error, error
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import with_lines, without
-
-T = TypeVar("T")
 
 # The clients of mq9 use the same group, so their workers and AMQP consumers share the messages.
 GROUP: Final = "default"
@@ -362,7 +358,7 @@ def require(request: Request, *needs: Need) -> None:
         raise error("FORBIDDEN", reason=refusals[0].reason)
 
 
-async def call(port: Port, name: str, address: bytes, ask: Ask, kind: type[T]) -> T:
+async def call[T](port: Port, name: str, address: bytes, ask: Ask, kind: type[T]) -> T:
     """Run a request of requests.py at the leader of a mailbox, and return its result as `kind`.
 
     Raises the Mq9Error or the AmqpError of the handler.

@@ -15,8 +15,6 @@ The rules apply to clients of all protocols. The expiry of the core would not do
 tell a queued message from a delivered one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final

@@ -24,8 +24,6 @@ Bindings and acknowledgements name the `birth` or the id of the mailbox, so they
 queue that was created again.
 """
 
-from __future__ import annotations
-
 import secrets
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final

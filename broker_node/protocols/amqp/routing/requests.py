@@ -7,8 +7,6 @@ The extension also repairs what a crash leaves behind. `find_closed` tells a que
 connections have ended, and `without_stale` removes the bindings that have outlived their queues.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final

@@ -6,8 +6,6 @@ bindings between exchanges itself, so no exchange waits for another, and a cycle
 An alternate exchange is a binding that applies if no other one matches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ each body, for three kinds of messages:
     returned   the group has reached them, and they wait for a consumer
 """
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import islice
 from typing import Final

@@ -8,8 +8,6 @@ pamqp defines the methods, and decodes all but those that each message needs. It
 microseconds for the frames of one publication, which is more than the broker needs to store it.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from typing import Any, Final

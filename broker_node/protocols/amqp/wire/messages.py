@@ -12,8 +12,6 @@ Other clients can write any header. So `delivery_of` leaves out what would make 
 look like a header of the broker.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode, b64encode
 from typing import Final

@@ -12,8 +12,6 @@ The types with a length are `S` (string), `x` (bytes), `A` (array) and `F` (tabl
 are `t` (boolean), `l` (64-bit integer), `T` (timestamp) and `V` (void).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

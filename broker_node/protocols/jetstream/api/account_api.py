@@ -4,8 +4,6 @@ The broker of the client answers them. It takes the names from its directory, an
 the client may see. INFO and STREAM.LIST then ask the leaders of these streams for descriptions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated, Any, Final
 

@@ -9,8 +9,6 @@ That subject is `$JS.ACK.STREAM.CONSUMER.` and five numbers. The payload says wh
     +NXT    as +ACK, and pull more messages
 """
 
-from __future__ import annotations
-
 import random
 from typing import Final
 

@@ -8,8 +8,6 @@ Then all messages are checked, and staged in the same iteration. Large removals 
 they replace can follow in later commits. See docs/design/jetstream.md#batches.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress

@@ -5,8 +5,6 @@ broker, and ends before any other one, which then takes the way of routes.py. Bo
 same results: tests/protocols/jetstream/test_bursts.py compares them.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

@@ -5,8 +5,6 @@ and then a consumer. `KINDS` has a row for each request. `parse` splits a subjec
 routes.py makes a command of each row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ and checks the body, lets ../consumers/ do the work, and replies. If it raises a
 replies. A callback that runs later must call `request.fail` itself.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from functools import partial

@@ -6,8 +6,6 @@ Both become commands (routes.py), which the broker forwards to the leader of the
 fast path takes them (bursts.py).
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

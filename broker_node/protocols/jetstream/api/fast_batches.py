@@ -13,8 +13,6 @@ in a ping. All replies wait for the commit of the earlier messages, so a confirm
 they are durable.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple

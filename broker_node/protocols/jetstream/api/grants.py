@@ -6,8 +6,6 @@ subjects, the client needs the grants for these too. The stream with the retaine
 is closed to all requests, except for a purge of topics to which the user may publish.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -5,8 +5,6 @@ duplicate, or is checked and staged (../streams/drafts.py). The acknowledgement 
 Simple publications usually take the fast path of bursts.py instead.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING, Final
 

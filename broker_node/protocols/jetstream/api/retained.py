@@ -5,8 +5,6 @@ the grants for each topic, and then sends these requests (broker_node/protocols/
 The first retained message creates it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from http import HTTPStatus
 from typing import Final

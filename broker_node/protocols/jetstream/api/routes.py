@@ -5,8 +5,6 @@ leader of its slot as an mq9 command does. There, `_run` calls the handler. If a
 error on the way, `_reject` replies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

@@ -5,8 +5,6 @@ and checks the body, and lets ../streams/ do the work. `finish` replies when the
 `HANDLERS` also lists those of stream_gets.py and publish.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from functools import partial
 from typing import Any, Final

@@ -8,8 +8,6 @@ Both wait until the earlier changes of the stream are durable, so a client reads
 written.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from datetime import datetime
 from functools import lru_cache

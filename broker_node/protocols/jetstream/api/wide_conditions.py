@@ -6,8 +6,6 @@ checked and staged in one iteration. So the search runs first. Its result is in
 wrong.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from broker_node.core import Request, Scan

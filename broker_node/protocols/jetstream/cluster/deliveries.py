@@ -9,8 +9,6 @@ after each part of a window, the sender asks for a confirmation, which the other
 its subscribers can take more.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

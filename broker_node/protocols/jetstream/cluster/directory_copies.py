@@ -12,8 +12,6 @@ for the configuration and the state of streams, which the directory does not hav
 A cluster without streams sends nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final

@@ -8,8 +8,6 @@ Later messages reach the backlog as events of the stream (changes.py). The backl
 does no harm if a message arrives in both ways.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 from typing import TYPE_CHECKING, Final
 

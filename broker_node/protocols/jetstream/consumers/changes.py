@@ -9,8 +9,6 @@ Users alternate in the rounds. CONSUMER.INFO and `no_wait` requests wait for the
 overlapping filters delay the other consumers of the stream.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from itertools import islice

@@ -6,8 +6,6 @@ it. They can answer only when all are loaded and their backlogs are complete, so
 message waits in `Cleaner.unneeded`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final

@@ -11,8 +11,6 @@ Deliveries do not wait for the disk, because `save` stores them a little later. 
 consumer can repeat deliveries, but never skips one.
 """
 
-from __future__ import annotations
-
 import logging
 import weakref
 from functools import partial

@@ -6,12 +6,10 @@ order decides which error a client gets, and a rule can rely on those before it.
 are those of nats-server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime
 from string import ascii_letters, digits
-from typing import Annotated, Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
@@ -23,7 +21,6 @@ from mq9.common.config.limits import CONSUMER_CONFIG_BYTES_MAX, CONSUMER_FILTERS
 
 Number = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
 Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
-Body = TypeVar("Body", bound=msgspec.Struct)
 Rule = tuple[object, int, str]  # whether it is broken, the error code, and its description
 
 SECOND_NS: Final = 1_000_000_000
@@ -147,12 +144,12 @@ class ConsumerConfig(msgspec.Struct, omit_defaults=True):
         return always | dict(msgspec.to_builtins(self)) | {"metadata": self.metadata | levels}
 
 
-def read_body(payload: bytes, kind: type[Body]) -> Body:
+def read_body[Body: msgspec.Struct](payload: bytes, kind: type[Body]) -> Body:
     """Parse the JSON body of a request. Raises 10025 if it is invalid."""
     return _strictly_typed(decoded(payload, dict[str, Any]), kind)
 
 
-def _strictly_typed(fields: dict[str, Any], kind: type[Body]) -> Body:
+def _strictly_typed[Body: msgspec.Struct](fields: dict[str, Any], kind: type[Body]) -> Body:
     """Convert fields to a struct. An unknown field is an error unless its value is empty."""
     known = {}
     for name, value in fields.items():

@@ -15,8 +15,6 @@ In a DELIVERED row, `due_ms` is 0 once `max_deliver` is reached. `sent_ms` is th
 `ack_wait`, or 0 if the client has chosen the delay.
 """
 
-from __future__ import annotations
-
 import struct
 from enum import IntEnum
 from math import inf

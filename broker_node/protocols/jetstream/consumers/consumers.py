@@ -5,8 +5,6 @@ released to the cleaner only after that commit, because the consumer could still
 exception is a consumer without `is_stored`: its creation and its removal wait for no commit.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import weakref

@@ -5,8 +5,6 @@ whole messages, to a single subscription on this broker. In any other case it se
 consumer continues one message at a time.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from broker_node.core.streams import delivery_parts

@@ -4,8 +4,6 @@ Thousands of different filters can include one subject. So, unlike in pubsub/sub
 can pause after each node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 

@@ -5,8 +5,6 @@ the origin, and the streams that it has passed. The consumer waits while too man
 confirmed, as it does for a slow client.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from functools import partial

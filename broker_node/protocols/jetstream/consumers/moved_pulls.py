@@ -11,8 +11,6 @@ time. The user is the field `mq9_user`.
 See docs/design/jetstream.md#leader-changes.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -9,14 +9,12 @@ A sender *watches* the subject to which it delivers. When a subscription begins 
 client catches up, the outlet calls the watchers of that subject in a later iteration.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, cast
 
 from broker_node.core import (
     INBOX_PREFIX,
@@ -39,7 +37,6 @@ from mq9.nats.subjects import has_wildcard
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.consumers.into_streams import IntoStreams
 
-Sub = TypeVar("Sub", bound=Subscription)
 
 log = logging.getLogger("mq9.jetstream")
 
@@ -330,7 +327,7 @@ class Outlet:
                         yield
 
 
-def awaited(
+def awaited[Sub: Subscription](
     to: bytes, plain: Sequence[Sub], queues: Sequence[Sequence[Sub]]
 ) -> list[Sequence[Sub]]:
     """Return the groups of subscriptions for which a consumer waits.

@@ -8,8 +8,6 @@ The messages of a pinned client carry a random id, the *pin*, which the client r
 requests. The pin is not stored, so a new leader chooses the client again.
 """
 
-from __future__ import annotations
-
 import secrets
 from dataclasses import dataclass
 from math import inf

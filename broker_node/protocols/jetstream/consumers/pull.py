@@ -8,8 +8,6 @@ finally `tick`. `is_ready` brings a request that can take a message to the front
 that request and moves it to the end.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass

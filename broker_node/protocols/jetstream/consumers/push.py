@@ -8,8 +8,6 @@ of that, it sends a request among the messages, whose answer confirms all bytes 
 one request is open, and each heartbeat names it again.
 """
 
-from __future__ import annotations
-
 import secrets
 from math import inf
 from typing import TYPE_CHECKING, Final

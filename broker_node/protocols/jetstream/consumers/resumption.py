@@ -15,8 +15,6 @@ timestamp.
 See docs/design/storage.md#backups.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from mq9.common.base.clock import shown_ms

@@ -5,8 +5,6 @@ A missing right does not remove the consumer. It causes a *stop* (access/stops.p
 deliveries continue when the right returns.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from broker_node.core import INBOX_PREFIX, Activity, Author, Need

@@ -5,8 +5,6 @@ number of rows that take as long to read. Other work can run at each `yield`, an
 or its consumers. The deliveries of consumers alternate in `ConsumerScheduler`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import TYPE_CHECKING, Final
 

@@ -5,8 +5,6 @@ integer, so an operation on a range or on another set handles 1,024 sequences at
 `bits & -bits` is the lowest bit that is set, and `bits & (bits - 1)` clears that bit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from heapq import heapify, heappop, heappush
 from typing import Final

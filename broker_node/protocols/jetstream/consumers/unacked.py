@@ -9,8 +9,6 @@ A *sequence* numbers the messages of the stream. The *consumer sequence* counts 
 repeated ones. This module knows no store and no clock.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import OrderedDict
 from heapq import heapify, heappop, heappush

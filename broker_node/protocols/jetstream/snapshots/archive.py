@@ -11,8 +11,6 @@ Each length counts the bytes after it. A record can span several frames.
 The records are independent of the disk format.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from typing import Annotated, Final

@@ -5,8 +5,6 @@ the listeners of its stream. It holds a share of the broker's memory, ends if it
 or its stream closes, and sends an advisory at its start and at its end.
 """
 
-from __future__ import annotations
-
 import secrets
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, ClassVar, Final, Self

@@ -10,8 +10,6 @@ Until its last chunk commits, the stream has the metadata `_nats.restoring`, and
 deletes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from itertools import chain

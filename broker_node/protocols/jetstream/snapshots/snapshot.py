@@ -6,8 +6,6 @@ the snapshot, with the status 204 or that of an error. The stream takes changes 
 archive.py has the format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Reports the events of streams and consumers on the subjects `$JS.EVENT.>`."""
 
-from __future__ import annotations
-
 import secrets
 from typing import TYPE_CHECKING, Literal
 

@@ -4,8 +4,6 @@ A request can demand a level in a header, and is rejected if that of mq9 is lowe
 stream show the level that its options need.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from broker_node.protocols.jetstream.streams.errors import JetStreamError

@@ -8,8 +8,6 @@ continues in Python, and stops at the first message that needs the usual path. A
 replaces at most one older message of its subject, as in a key-value bucket.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -8,8 +8,6 @@ A result refers to the staged state at the end of its search. So the message mus
 same iteration of the event loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Generator
 from contextlib import closing
 from typing import TYPE_CHECKING, Final

@@ -8,10 +8,8 @@ wherever another one would be corrected.
 The other JetStream requests share the functions for JSON and for times.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
-from typing import Annotated, Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
@@ -31,7 +29,6 @@ RESTORING: Final = "_nats.restoring"
 Number = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
 Sequence = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
-_T = TypeVar("_T")
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _WINDOW_NS: Final = 120 * SECOND_NS  # the default of `duplicate_window`
 _DURATION_NS_MIN: Final = 100 * MILLISECOND_NS
@@ -239,7 +236,7 @@ def _bounded(payload: bytes) -> bytes:
     return shallow(payload.strip() or b"{}")
 
 
-def decoded(payload: bytes, kind: type[_T]) -> _T:
+def decoded[T](payload: bytes, kind: type[T]) -> T:
     """The JSON of a request; an empty one is an object without fields. Raises 10025."""
     try:
         return msgspec.json.decode(_bounded(payload), type=kind)
@@ -259,7 +256,7 @@ def fields_in(payload: bytes) -> dict[str, Any]:
     return {name: value for name, value in (fields or {}).items() if value}
 
 
-def typed(fields: dict[str, Any], kind: type[_T]) -> _T:
+def typed[T](fields: dict[str, Any], kind: type[T]) -> T:
     """The fields as a struct. Raises 10025."""
     try:
         return msgspec.convert(fields, kind)

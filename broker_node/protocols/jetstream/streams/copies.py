@@ -8,8 +8,6 @@ the origin stores nothing.
 See docs/design/jetstream.md#mirrors.
 """
 
-from __future__ import annotations
-
 import hashlib
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final

@@ -4,8 +4,6 @@
 *origins*, the streams to copy from, which can be on other brokers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 

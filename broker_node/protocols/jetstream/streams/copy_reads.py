@@ -7,8 +7,6 @@ keeps nothing about a copy.
 See docs/design/jetstream.md#mirrors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Final

@@ -9,8 +9,6 @@ A mirror needs no such header, since it takes each sequence once. CREATE and UPD
 cycles, but concurrent requests can evade that check.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Counters: `Nats-Incr` adds to the number in the last message of a subject."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 import msgspec

@@ -9,8 +9,6 @@ to its own slot, and then reads the claims and streams of all slots. So of two c
 least one sees the other. See docs/design/jetstream.md#subjects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol

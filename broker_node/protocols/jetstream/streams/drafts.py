@@ -6,8 +6,6 @@ time of a schedule. It stages nothing, so an atomic batch can check all its mess
 the staged state.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

@@ -1,7 +1,5 @@
 """The errors of JetStream. Clients compare `err_code`, so the numbers are those of nats-server."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from mq9.errors import Mq9Error

@@ -1,7 +1,5 @@
 """What the streams of all partitions of a broker share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ They exist only in the memory of the leader. This module counts that memory, and
 whose client is silent. ../api/atomic_batches.py and ../api/fast_batches.py process the messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple

@@ -5,8 +5,6 @@ configuration, and `SubjectOwners` compares new patterns with those of all strea
 `PatternSet`, in which a set of patterns is a number with one bit for each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Hashable, Iterable, Sequence
 from typing import Final
 

@@ -5,8 +5,6 @@ rejected, or that has other options than an id and simple conditions, ends the b
 usual path (../api/publish.py).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import partial

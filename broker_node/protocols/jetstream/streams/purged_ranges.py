@@ -8,8 +8,6 @@ timer then deletes the hidden rows, in steps.
 See docs/design/jetstream.md#streams.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Generator, Iterator

@@ -5,8 +5,6 @@ Subscribers get it, and so does a stream that stores the new subject. That strea
 too, so `mq9-republished-by` lists the streams so far, and ends a cycle.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from functools import partial

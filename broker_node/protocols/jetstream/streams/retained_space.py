@@ -5,8 +5,6 @@ names its account. The space counts for the quota of this account too. A new lea
 messages in the background, and until then it permits too much rather than too little.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Generator
 from typing import Final

@@ -7,8 +7,6 @@ because grants can be revoked or expire.
 See docs/design/jetstream.md#mirrors.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import TYPE_CHECKING, Final
 

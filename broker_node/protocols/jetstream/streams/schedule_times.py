@@ -4,8 +4,6 @@ The header `Nats-Schedule` has `@at TIME` for one run, `@every DURATION`, or a c
 six fields.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from functools import lru_cache
 from typing import Annotated, Final

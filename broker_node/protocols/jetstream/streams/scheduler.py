@@ -12,8 +12,6 @@ Each run passes the content policy again. A schedule counts towards its author's
 stream's without access control.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections import Counter

@@ -8,8 +8,6 @@ A message can *replace* others: the oldest of its subject beyond `max_msgs_per_s
 header `Nats-Rollup`, all earlier ones of its subject (`sub`) or of the stream (`all`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 

@@ -5,8 +5,6 @@ the trimmer removes messages, and the base class reads. When a commit returns, `
 its changes to readers one by one, and tells the listeners of each.
 """
 
-from __future__ import annotations
-
 import logging
 import weakref
 from collections.abc import Callable, Iterable, Iterator

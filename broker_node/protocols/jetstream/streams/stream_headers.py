@@ -5,8 +5,6 @@ broker adds headers when it passes a message on, and writes a *marker* when the 
 subject expires. A `header` is always a whole block, from `NATS/1.0` to the empty line.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

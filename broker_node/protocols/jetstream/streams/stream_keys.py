@@ -7,8 +7,6 @@ which follows `stream_state_key`.
 See docs/design/jetstream.md#streams.
 """
 
-from __future__ import annotations
-
 from broker_node.core import pack_u64
 
 

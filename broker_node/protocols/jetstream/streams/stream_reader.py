@@ -11,8 +11,6 @@ No function reads much at once. Those that may need many rows are *scans*, gener
 `scans.py`: they yield after each step, and the stream can change before the next one.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator

@@ -8,8 +8,6 @@ If many of the first messages must go, a job hides them with *cuts* (purged_rang
 the rest row by row.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator

@@ -12,8 +12,6 @@ Publications see the staged state, so two conditional updates never both succeed
 a key that is being replaced never seems absent.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator

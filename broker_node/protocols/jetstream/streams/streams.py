@@ -7,8 +7,6 @@ A shard can have thousands of streams. When it opens, the directory gets all of 
 in steps, or when a request names them.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ A `Filter` tells whether any of its patterns matches a subject, and which parts 
 can have matches. A `PatternSet` tells which of its patterns match.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import accumulate
 from operator import or_

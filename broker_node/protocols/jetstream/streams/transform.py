@@ -6,8 +6,6 @@ subject, or a function in braces. A function names a token by the number of its 
 from 1. `stars` has the positions of these wildcards.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Callable

@@ -25,8 +25,6 @@ valid. Waiting for the link to close would not work, because its ends notice tha
 times.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

@@ -4,8 +4,6 @@ This is the field `mqtt` in MAILBOX.LS and MAILBOX.INFO of its queue. It contain
 owner token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Any, Final

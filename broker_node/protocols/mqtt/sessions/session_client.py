@@ -8,8 +8,6 @@ The connection ends its part with `close`. If the leader ends it, usually becaus
 has taken the session, `lose` tells the connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from hashlib import blake2b

@@ -10,8 +10,6 @@ run between them. If more waits than fits into a batch, accounts alternate. The 
 reads nothing from a client for which many copies wait.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence

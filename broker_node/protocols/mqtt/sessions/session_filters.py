@@ -7,8 +7,6 @@ The leader of a slot is the only source for its filters. directory.py keeps the 
 brokers up to date.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

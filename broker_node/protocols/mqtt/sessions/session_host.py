@@ -4,8 +4,6 @@
 sessions.py for a single server.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

@@ -17,8 +17,6 @@ The header of a copy begins with one of these forms, and continues with the publ
     mqtt-filter: PATTERN        in hexadecimal
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final

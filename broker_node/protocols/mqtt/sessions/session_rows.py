@@ -12,14 +12,12 @@ A key in the table MQTT_SESSION is `slot u16 | kind u8 | digest of user and clie
 All structs are msgpack arrays: append fields with defaults, never reorder or remove.
 """
 
-from __future__ import annotations
-
 import logging
 import struct
 from collections.abc import Callable, Iterator
 from enum import IntEnum
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -45,7 +43,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.mqtt")
 
-T = TypeVar("T")
 Version = tuple[int, int]  # the epoch of the leader, and a counter
 NO_VERSION: Final[Version] = (0, 0)
 # An entry of `PacketIds.released` is `message id * ID_RANGE + packet id`. A live message has the
@@ -263,7 +260,7 @@ class Rows:
     def delete(self, kind: Kind, address: bytes, end: bytes = b"") -> None:
         self._backend.commit.batch.delete(Table.MQTT_SESSION, self._key(kind, address, end))
 
-    def read(
+    def read[T](
         self, kind: Kind, form: type[T], address: bytes = b"", end: bytes = b""
     ) -> Iterator[tuple[bytes, bytes, T]]:
         """Yield the address, the end of the key and the value of each stored row of this kind.

@@ -26,8 +26,6 @@ The *state* of a session is all that it has except its filters, packet ids and w
 have a lower one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial

@@ -8,8 +8,6 @@ If its user has lost the grant, a will is *stopped*, and waits up to a day for t
 client connects meanwhile, the will is outdated and never published.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -13,8 +13,6 @@ In a cluster, directory.py connects them, and replaces `_OneBroker`.
 docs/design/protocols.md#mqtt-sessions explains the design.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import OrderedDict
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Each slot has its own `SlotSessions`, because rows, filters and requests belong 
 server keeps all sessions under slot 0.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from itertools import chain

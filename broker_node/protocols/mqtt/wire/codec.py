@@ -7,8 +7,6 @@ This module does no IO. The parser returns the same packets however the stream i
 only MqttError. It checks the form of a packet, not its topics: topics.py does this.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -4,8 +4,6 @@
 from the table `_PROPERTIES` at the end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, Final, NamedTuple

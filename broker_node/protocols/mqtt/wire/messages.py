@@ -12,8 +12,6 @@ NATS clients can write any header. So `packet_of` leaves out what would make a p
 look like a header of the broker. With access control, `with_checked_response` follows.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from itertools import islice

@@ -4,8 +4,6 @@ For 3.1.1, codec.py leaves out what only 5.0 has. Sessions store `Filter`, and `
 `Properties` as a will, so the names of their fields are on disk.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final
 

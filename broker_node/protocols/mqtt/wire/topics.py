@@ -12,8 +12,6 @@ Each topic has its own subject. Some subjects have no topic, such as `a/b` and `
 See docs/design/protocols.md#mqtt.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """An approval: a question whose result is True only after a clear yes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial

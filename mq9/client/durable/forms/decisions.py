@@ -1,7 +1,5 @@
 """Records the decisions of the forms. Each one is a step whose work belongs to the client."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final

@@ -10,8 +10,6 @@ The coordinator makes each call as soon as the previous one has ended, and not w
 Otherwise the call would follow the error of an item, count as a reaction, and make the error final.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections import deque
@@ -21,7 +19,7 @@ from contextvars import copy_context
 from functools import partial
 from itertools import count
 from types import TracebackType
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from mq9.client.durable.forms.decisions import DONE, START, FanOutFailed, decide
 from mq9.client.durable.forms.fan_out_plan import FanOutPlan
@@ -31,13 +29,11 @@ from mq9.client.replay.reports import ITEMS
 from mq9.client.runs.run import Run, branch_scope
 from mq9.errors import error
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
-
-RunItem = Callable[[str, Item], Awaitable[Result]]  # gets the item's branch scope, and the item
+# It gets the item's branch scope, and the item.
+type RunItem[Item, Result] = Callable[[str, Item], Awaitable[Result]]
 
 
-class FanOut(Generic[Item, Result]):
+class FanOut[Item, Result]:
     """One fan-out in one run. Its *consumer* is the code that calls `next_result`."""
 
     def __init__(self, run: Run, plan: FanOutPlan[Item], run_item: RunItem[Item, Result]) -> None:
@@ -268,7 +264,9 @@ class FanOut(Generic[Item, Result]):
             await self._run.waits.join(self._changed)
 
 
-def on_event_loop(run: Run, function: Callable[[Item], Awaitable[Result]]) -> RunItem[Item, Result]:
+def on_event_loop[Item, Result](
+    run: Run, function: Callable[[Item], Awaitable[Result]]
+) -> RunItem[Item, Result]:
     """Return what runs an `async` function for an item."""
 
     async def run_item(scope: str, item: Item) -> Result:
@@ -287,7 +285,7 @@ def on_event_loop(run: Run, function: Callable[[Item], Awaitable[Result]]) -> Ru
     return run_item
 
 
-class Completions(AbstractAsyncContextManager[AsyncIterator[tuple[Item, Result]]]):
+class Completions[Item, Result](AbstractAsyncContextManager[AsyncIterator[tuple[Item, Result]]]):
     """What `RunningTask.as_completed` returns. Its block can loop over the items and results."""
 
     def __init__(self, run: Run, plan: FanOutPlan[Item], run_item: RunItem[Item, Result]) -> None:

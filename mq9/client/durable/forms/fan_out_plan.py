@@ -1,13 +1,11 @@
 """Checks the arguments of a fan-out, and gives each item its key. No IO."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from mq9.client.data.values import encode_json
 from mq9.client.durable.forms.decisions import check_form_name
@@ -16,13 +14,11 @@ from mq9.client.runs.history import input_json
 from mq9.common.config.limits import TASK_STEPS_MAX
 from mq9.errors import Mq9Error, error
 
-Item = TypeVar("Item")
-
 _KEY_DIGITS: Final = 12
 
 
 @dataclass(frozen=True, slots=True)
-class FanOutPlan(Generic[Item]):
+class FanOutPlan[Item]:
     """A fan-out as the program has written it. `keys` has a digest for each item."""
 
     name: str
@@ -43,7 +39,7 @@ class FanOutPlan(Generic[Item]):
         return [indexes[key].popleft() for key in recorded_keys]
 
 
-def plan_fan_out(
+def plan_fan_out[Item](
     call: str,
     name: str,
     function: object,
@@ -71,7 +67,7 @@ def plan_fan_out(
     return FanOutPlan(name, listed, keys, limit or len(listed))
 
 
-def _as_list(call: str, items: Iterable[Item]) -> list[Item]:
+def _as_list[Item](call: str, items: Iterable[Item]) -> list[Item]:
     if isinstance(items, str | bytes) or not hasattr(items, "__iter__"):
         raise _invalid(f"`{call}` needs a list or another iterable, and not {type(items).__name__}")
     listed = list(islice(items, TASK_STEPS_MAX + 1))  # a generator can be endless

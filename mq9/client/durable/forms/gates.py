@@ -5,8 +5,6 @@ back the steps that they are about to cancel. A gate only delays new work, and n
 outcome. So it cannot change the path of a replay, whenever it closes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress

@@ -8,8 +8,6 @@ its timeout would have fired, the task pauses once, instead of waiting for ever 
 The value of a `calls` row has `unseen`, a call with that time, or `reported`, a call that paused.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from mq9.client.inspection.native_limits import deadlines_in, future_deadline, unseen_deadlines

@@ -1,7 +1,5 @@
 """A clock, ids and random numbers that are the same in each replay. Each call is one row."""
 
-from __future__ import annotations
-
 import secrets
 from datetime import UTC, datetime
 from random import Random

@@ -5,14 +5,12 @@ from then on each of its calls raises `Canceled`. That call is the same in each 
 one whose outcome did not precede the cancellation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar, copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 from mq9.client.durable.forms.fan_out import RunItem
 from mq9.client.durable.forms.fan_out_plan import FanOutPlan
@@ -20,9 +18,6 @@ from mq9.client.runs.run import Run, branch_scope
 from mq9.client.runtime.background import call_on
 from mq9.common.config.limits import FAN_OUT_THREADS_MAX
 from mq9.errors import error
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 current_block: ContextVar[ThreadBlock | None] = ContextVar("current_block", default=None)
 
@@ -49,7 +44,7 @@ class ThreadBlock:
     def is_between_calls(self) -> bool:
         return not (self._calls or self._has_left.is_set())
 
-    async def call(self, work: Coroutine[Any, Any, Result], *, is_durable: bool) -> Result:
+    async def call[Result](self, work: Coroutine[Any, Any, Result], *, is_durable: bool) -> Result:
         """Make a call of the thread. One without a recorded outcome is never canceled."""
         if self.is_canceled and is_durable:
             work.close()
@@ -104,7 +99,7 @@ def check_threads(plan: FanOutPlan[Any], function: Callable[..., Any]) -> None:
         raise error("INVALID_REQUEST", reason=reason)
 
 
-def in_threads(run: Run, function: Callable[[Item], Result]) -> RunItem[Item, Result]:
+def in_threads[Item, Result](run: Run, function: Callable[[Item], Result]) -> RunItem[Item, Result]:
     """Return what runs a function without `async` for an item, in a thread of its own."""
 
     async def run_item(scope: str, item: Item) -> Result:

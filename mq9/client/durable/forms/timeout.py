@@ -4,8 +4,6 @@ The end of a sleep is an outcome, so each replay cancels the block at the same p
 If the block ends first, it cancels the sleep, and the journal records that too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

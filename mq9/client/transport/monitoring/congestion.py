@@ -6,8 +6,6 @@ deadlines of all requests move by this time. If no bytes arrive, the broker may 
 deadlines stay.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

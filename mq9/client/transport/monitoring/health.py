@@ -8,8 +8,6 @@ addresses fail; an announced address never hides it. It stays after a reconnect,
 which comes later still sees it. The other five clients follow the same rules.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -1,7 +1,5 @@
 """nats-py with the settings of the manual: `sender.py PATH URL MAILBOX` sends each line, and prints whether it is stored."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Any

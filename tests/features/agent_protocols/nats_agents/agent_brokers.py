@@ -1,7 +1,5 @@
 """Brokers in this process, and agents and callers that speak the protocol by hand."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 

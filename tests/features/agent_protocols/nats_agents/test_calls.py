@@ -1,7 +1,5 @@
 """Clients of the protocol find and call an agent of mq9 that has the tag."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 

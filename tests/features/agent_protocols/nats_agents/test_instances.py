@@ -1,7 +1,5 @@
 """An agent of the protocol is in the registry, and gets tasks."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The SDKs of the protocol with real brokers, in both directions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Agents and callers of the protocol need no change in a tenant, and meet only those of their tenant."""
 
-from __future__ import annotations
-
 import json
 
 from tests.features.agent_protocols.nats_agents.agent_brokers import (

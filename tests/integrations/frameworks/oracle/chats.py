@@ -11,8 +11,6 @@ transfer_to_billing   hands off to another agent
 If `chat.has_guardrail`, a guardrail refuses a final text that contains SECRET. If `chat.has_hook`, a hook calls a model.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The oracle for the AI SDK, whose chats run in sdk/js/conformance/ai-sdk-oracle.js."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 

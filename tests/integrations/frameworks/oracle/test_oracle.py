@@ -1,7 +1,5 @@
 """The oracle is the framework without mq9: requests, effects, questions and results must be equal."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module

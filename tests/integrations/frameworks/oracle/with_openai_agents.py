@@ -1,7 +1,5 @@
 """The agent of chats.py in the OpenAI Agents SDK. A turn begins with the last agent, and the subagent also asks."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """The agent of chats.py in Pydantic AI. Its hand-off is an output function."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import Any
 

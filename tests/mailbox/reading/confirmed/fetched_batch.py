@@ -1,7 +1,5 @@
 """A worker reports on a batch of three messages, and other workers see what follows from it."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final, Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """The events that end the broker of a mailbox, for brokers in this process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final, NamedTuple

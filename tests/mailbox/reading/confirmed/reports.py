@@ -4,8 +4,6 @@ The tests in this folder are generated from these lists. A new outcome, a new fi
 a new word of MSG.DONE needs a row here.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 GROUP: Final = "workers"

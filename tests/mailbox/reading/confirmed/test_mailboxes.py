@@ -3,8 +3,6 @@
 The oracle is the same deployment without the interruption.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from functools import cache
 from typing import Final

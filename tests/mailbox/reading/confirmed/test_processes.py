@@ -3,8 +3,6 @@
 Each report goes to two mailboxes. One is read before the interruption, and is the oracle.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """The same for JetStream: a confirmed acknowledgement has the same consequences afterwards."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ python -m tests.protocols.amqp.differential --runs 5000 [--seed 1]
 python -m tests.protocols.amqp.differential --runs 200 --record       writes recorded.txt, which the tests use
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

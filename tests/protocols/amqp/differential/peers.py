@@ -1,7 +1,5 @@
 """One connection to RabbitMQ, or to a broker in this process. Both collect the frames that arrive."""
 
-from __future__ import annotations
-
 import socket
 from abc import ABC, abstractmethod
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The file with the recorded results of RabbitMQ, and the digest of one result."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 from pathlib import Path
 

@@ -4,8 +4,6 @@ It avoids the intended differences in docs/connect/amqp.md: a queue has one acti
 gets messages with their own expiration.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import dataclass, field

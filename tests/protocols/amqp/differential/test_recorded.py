@@ -1,7 +1,5 @@
 """mq9 gives the results that RabbitMQ 3.10 has given. `python -m tests.protocols.amqp.differential` shows a difference."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

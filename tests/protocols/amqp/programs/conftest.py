@@ -1,7 +1,5 @@
 """The tests of this folder run on one server, on a cluster, and on RabbitMQ, which shows that they expect the right thing."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The programs of this folder, and a function that runs one of them."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Frameworks repeat failed work in the same way on mq9 and on RabbitMQ."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from pathlib import Path

@@ -3,8 +3,6 @@
 A program gets a URL for sending, a URL for receiving, and a prefix for its names. It uses the patterns of RabbitMQ's tutorials.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

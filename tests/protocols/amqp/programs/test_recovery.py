@@ -1,7 +1,5 @@
 """aio-pika connects again by itself while brokers are killed."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Situations in which users of RabbitMQ have reported problems. Each test names its reports on GitHub."""
 
-from __future__ import annotations
-
 import datetime as dt
 import uuid
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Connections to one server, and to a cluster in which most queues are on other brokers."""
 
-from __future__ import annotations
-
 import itertools
 from base64 import b64decode
 from functools import partial

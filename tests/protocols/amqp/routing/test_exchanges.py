@@ -1,7 +1,5 @@
 """Exchanges, bindings, and messages for several queues."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """Queues, exchanges and messages that end by themselves stay for their whole time."""
 
-from __future__ import annotations
-
 import pytest
 from pamqp.commands import Queue
 

@@ -1,7 +1,5 @@
 """Queues are mailboxes: names, declarations, temporary queues, limits and dead letters."""
 
-from __future__ import annotations
-
 import pytest
 from pamqp.commands import Queue
 

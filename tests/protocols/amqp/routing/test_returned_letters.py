@@ -1,7 +1,5 @@
 """A dead letter of a queue returns to its consumers, and not to other groups of the mailbox."""
 
-from __future__ import annotations
-
 from mq9.cli.mailboxes.redrive import GROUP
 from tests.mailbox.mailbox_with_users import good
 

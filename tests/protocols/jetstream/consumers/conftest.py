@@ -1,7 +1,5 @@
 """One server, or a cluster whose clients are on a broker that does not lead the stream `S`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

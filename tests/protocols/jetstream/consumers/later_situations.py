@@ -1,7 +1,5 @@
 """Push consumers and waiting pull requests, for tests/access/test_later.py."""
 
-from __future__ import annotations
-
 from broker_node.protocols.jetstream.consumers.rights import PULL_REQUEST, PUSH_CONSUMER
 from tests.protocols.jetstream.clients import JsClient
 from tests.protocols.jetstream.consuming import SECOND, create, info, make_stream, publish

@@ -1,7 +1,5 @@
 """A consumer delivers to a subject of a second stream."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.protocols.jetstream.clients import JsClient

@@ -1,7 +1,5 @@
 """Many consumers, filters and requests: the results are exact, and no iteration of the event loop is long."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager

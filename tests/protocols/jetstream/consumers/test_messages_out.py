@@ -1,7 +1,5 @@
 """What happens to delivered messages when time passes, the configuration changes, or the stream loses them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """After each kind of removal and of update, consumers have the same state and advisories as in nats-server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Users of one stream neither borrow the rights of each other, nor take all places, nor stop the deliveries to others."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_node.dispatch.port import Port

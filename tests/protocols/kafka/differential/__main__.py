@@ -4,8 +4,6 @@ python -m tests.protocols.kafka.differential --runs 1000 [--seed 1]
 python -m tests.protocols.kafka.differential --runs 50 --record       writes the recordings, which the test uses
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

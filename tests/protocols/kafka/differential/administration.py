@@ -3,8 +3,6 @@
 The result has a line for each reply. It omits texts, ids, and the settings that only Kafka has.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 

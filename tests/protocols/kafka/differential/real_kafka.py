@@ -1,7 +1,5 @@
 """The real Kafka, from its packages for Maven: the reference for the replies of mq9."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

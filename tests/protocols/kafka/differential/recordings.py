@@ -1,7 +1,5 @@
 """The file with the recorded results of Kafka, and an mq9 server to compare with them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -3,8 +3,6 @@
 It avoids the intended differences in docs/connect/kafka.md, or translates them.
 """
 
-from __future__ import annotations
-
 import gzip
 import random
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """mq9 gives the results that Kafka 4.4 has given. `python -m tests.protocols.kafka.differential` shows a difference."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest
