@@ -259,6 +259,10 @@ _ROWS: Final = (
     ErrorCode("NOT_SEALED", RequestError, 400, "not accepted as sealed: {reason}",
               "Only clients raise this error: a sealed message or a value of a sealed task is altered, plain, in the wrong "
               "place, from an unknown sender, or for a key that the client does not have."),
+    ErrorCode("BROKER_TOO_OLD", RequestError, 400,
+              "the broker at {server}, or another one of its cluster, is older than release 0.11; upgrade the brokers first",
+              "Only clients raise this error: such a broker would ignore options, such as `approvers` or a filter. No request "
+              "of the program is sent to it."),
     ErrorCode("MAILBOX_FULL", CapacityError, 409, "mailbox {name} is full: {reason}",
               "The mailbox is at its message or byte limit, and nothing can be evicted. The text gives the cause and remedy."),
     ErrorCode("LIMIT_EXCEEDED", CapacityError, 409, "limit exceeded: {reason}",

@@ -55,6 +55,7 @@ from broker_node.process.client_ports import ClientPort, ClientPorts
 from broker_node.storage.directory import write_reserve
 from mq9.access.operator_key import save_monitor
 from mq9.common.base.clock import Clock
+from mq9.common.config.features import FEATURE_LEVEL
 from mq9.common.config.limits import (
     BUFFER_MEMORY_SHARE,
     CONNECTION_BYTES,
@@ -408,6 +409,7 @@ class Server:
             "server_id": self.server_id,
             "server_name": self.settings.server_name or self.server_id,
             "version": NATS_VERSION,
+            "mq9_level": FEATURE_LEVEL,  # Clients refuse a broker that is too old for them.
             "proto": 1,
             "host": self.settings.host or "0.0.0.0",  # noqa: S104  # It is only reported.
             "port": self.port,
