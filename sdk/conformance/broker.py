@@ -14,6 +14,7 @@ from nats.aio.client import Client
 from nats.aio.msg import Msg
 from nats.errors import ConnectionClosedError
 
+from tests.client.releases import OF_0_11, is_probe
 from tests.support.nats_py import wait_until_processed
 from tests.support.nats_server import NatsServer
 
@@ -42,10 +43,8 @@ class ScriptedBroker:
         if msg.subject.startswith("$mq9.AI.WAIT.END."):  # it has no reply
             self.ended_waits.put_nowait((msg.subject, msg.data.decode()))
             return
-        if msg.subject == "$mq9.AI.AGENT.RESOLVE":  # each SDK decides when it asks
-            await msg.respond(
-                json.dumps({"error": "unknown command", "code": "UNKNOWN_COMMAND"}).encode()
-            )
+        if (fixed_reply := _fixed_reply(msg)) is not None:
+            await msg.respond(json.dumps(fixed_reply).encode())
             return
         headers = dict(msg.headers or {})
         self.request_ids.append(headers.pop("mq9-request-id", ""))
@@ -117,6 +116,15 @@ class ScriptedBroker:
             b"HPUB %s %d %d\r\n%s\r\n" % (msg.reply.encode(), len(status), len(status), status)
         )
         await msg._client.flush()  # otherwise the command waits for the next publication or PING
+
+
+def _fixed_reply(msg: Msg) -> dict[str, Any] | None:
+    """The reply to a request that no test scripts or records."""
+    if is_probe(msg.subject.encode(), msg.data):  # a NATS server names no level in INFO
+        return OF_0_11
+    if msg.subject == "$mq9.AI.AGENT.RESOLVE":  # each SDK decides when it asks
+        return {"error": "", "mail_address": json.loads(msg.data)["name"]}
+    return None
 
 
 def stored_message(request: dict[str, Any]) -> dict[str, Any]:

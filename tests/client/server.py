@@ -7,6 +7,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from broker_node.clients.parser import Parser
+from mq9.common.config.features import FEATURE_LEVEL
 from mq9.nats import encoder
 from mq9.nats.frames import Connect, Ping, Publish
 
@@ -20,7 +21,7 @@ class ScriptedServer:
 
     def __init__(self, *, rejected: str = "", **info: Any) -> None:
         self.rejected = rejected.encode()
-        self.info = {"max_payload": 1000, "headers": True, **info}
+        self.info = {"max_payload": 1000, "headers": True, "mq9_level": FEATURE_LEVEL, **info}
         self.connects: list[dict[str, Any]] = []
         self.subjects: list[str] = []
         self.replies: list[bytes] = []

@@ -1,13 +1,14 @@
 """A connection that reconnects automatically.
 
-    connection.py  connects, reconnects and closes
-    exchange.py    matches requests with their replies
-    retry.py       deadlines and retries of one call
-    pubsub.py      core publish and subscribe
-    dialer.py      opens the next link; race.py tries several servers
-    link.py        one socket to one server
-    paths.py       the servers to which the client may connect
-    monitoring/    the health of the client, and the congestion of its links
+    connection.py     connects, reconnects and closes
+    exchange.py       matches requests with their replies
+    retry.py          deadlines and retries of one call
+    pubsub.py         core publish and subscribe
+    dialer.py         opens the next link; race.py tries several servers
+    release_check.py  refuses a broker that is too old
+    link.py           one socket to one server
+    paths.py          the servers to which the client may connect
+    monitoring/       the health of the client, and the congestion of its links
 
 A `Connection` outlives its links. When a link breaks, every waiting request fails at once with
 `ResponseLost`, and its caller retries on the next link. `generation` counts the links, so that
@@ -141,7 +142,7 @@ class Connection:
         self.urls = urls
         self.payload_max: int = PAYLOAD_BYTES_MAX  # of the latest server
         self._options = options
-        self.dialer = Dialer(urls, options, self, self.monitor)
+        self.dialer = Dialer(urls, options, self, self.monitor, self.nats.new_inbox)
         self._next_move_s = 0.0
         # The remaining attributes belong to one event loop. `_bind_to_running_loop` sets them.
         self._process = -1
@@ -171,7 +172,8 @@ class Connection:
     async def open(self) -> None:
         """Connect to a server.
 
-        Raises UNAVAILABLE if no server answers, and FORBIDDEN if a server rejects the credentials.
+        Raises UNAVAILABLE if no server answers, FORBIDDEN if a server rejects the credentials, and
+        BROKER_TOO_OLD.
         """
         # `async with await mq9.connect()` opens the connection twice.
         if not self.is_closed and self.loop is asyncio.get_running_loop():

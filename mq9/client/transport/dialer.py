@@ -3,11 +3,11 @@
 An attempt has two stages. The *greeting* opens the socket and waits for INFO; race.py runs this
 stage for several servers at once. The *login* reads the credentials and sends CONNECT, under a
 lock, for one server at a time. Credentials are read only after a greeting, which spares an identity
-provider while no broker is reachable.
+provider while no broker is reachable. The login ends with the check of release_check.py.
 
 The first connection and a reconnect treat failures differently. `connect` has a deadline, and gives
-up at once if the credentials or the certificate are rejected. In `reconnect`, every failure is only
-a failed dial, because the next dial may find a renewed file.
+up at once if the credentials or the certificate are rejected, or if the broker is too old. In
+`reconnect`, every failure is only a failed dial, because the next dial may find a renewed file.
 
 Only failures at configured addresses are reported, so that an announced address never hides why the
 program's own addresses fail. See docs/design/clients.md#paths and #reconnects.
@@ -38,6 +38,12 @@ from mq9.client.transport.link import Link, LinkEvents, NotTlsFirst, Rejected, U
 from mq9.client.transport.monitoring.health import HealthMonitor, Listener
 from mq9.client.transport.paths import Servers
 from mq9.client.transport.race import Race
+from mq9.client.transport.release_check import (
+    PROBE_BODY,
+    PROBE_SUBJECT,
+    check_probe_reply,
+    needs_probe,
+)
 from mq9.client.transport.servers import Server, redacted
 from mq9.common.net.certificates import Files, Renewed, client_tls
 from mq9.errors import Forbidden, Mq9Error, error
@@ -141,7 +147,12 @@ class Dialer:
     """Opens the links of one connection, and remembers why its dials have failed."""
 
     def __init__(
-        self, urls: list[str], options: ConnectOptions, events: LinkEvents, monitor: HealthMonitor
+        self,
+        urls: list[str],
+        options: ConnectOptions,
+        events: LinkEvents,
+        monitor: HealthMonitor,
+        new_inbox: Callable[[], str],
     ) -> None:
         for secret in ("token", "password"):
             if options.get(secret) is not None and options.get(f"{secret}_file") is not None:
@@ -160,6 +171,7 @@ class Dialer:
         self._urls = urls
         self._options = options
         self._events = events
+        self._new_inbox = new_inbox
         self._timeout_s = options.get("connect_timeout_s", CONNECT_TIMEOUT_S)
         self._pause_s = options.get("reconnect_delay_s", RECONNECT_DELAY_S)
         self.certificates: Renewed[ssl.SSLContext] | None = None
@@ -171,7 +183,7 @@ class Dialer:
         self.certificates = self.certificates or _read_certificates(self._options)
 
     async def connect(self) -> Link:
-        """Open the first link. Raises UNAVAILABLE or FORBIDDEN.
+        """Open the first link. Raises UNAVAILABLE, FORBIDDEN or BROKER_TOO_OLD.
 
         By default each address gets one round, so that a wrong address fails soon.
         """
@@ -233,7 +245,7 @@ class Dialer:
                 return await self._open(server, login, greeting_s=GREETING_SHARE * self._timeout_s)
         except OSError as failure:  # TimeoutError and SSLError too
             self._on_failure(server, failure)
-        except Mq9Error as failure:  # a credential may be readable at the next attempt
+        except Mq9Error as failure:  # The next attempt may find a credential, or a newer broker.
             self._on_failure(server, ConnectionError(failure.text))
         return None
 
@@ -266,6 +278,7 @@ class Dialer:
                     credentials = credentials if any(credentials) else self._login_for(link)
                     fields = self.connect_fields(server, link.info, credentials)
                     await link.log_in(tls, self._tls_name(server), fields)
+                    await self._check_release(link)
         except BaseException:  # also after a cancellation, the socket must close
             link.discard()
             # A broker in lame duck mode rejects new clients, but its greeting names the others.
@@ -278,6 +291,18 @@ class Dialer:
         if link.is_tls_first:
             self.servers.tls_first.add(server)
         return link
+
+    async def _check_release(self, link: Link) -> None:
+        """Raise BROKER_TOO_OLD, or OSError if the broker does not show its release."""
+        if not needs_probe(link.info):
+            return
+        inbox = f"{self._new_inbox()}.probe".encode()
+        try:
+            reply = await link.request(PROBE_SUBJECT, inbox, PROBE_BODY)
+        except asyncio.CancelledError:  # the time is over
+            self._on_failure(link.server, TimeoutError("the broker has not answered a request"))
+            raise
+        check_probe_reply(reply, link.server)
 
     async def _greet(self, server: Server, tls: ssl.SSLContext | None) -> Link:
         """Return a link that has received INFO, before or after the TLS handshake."""

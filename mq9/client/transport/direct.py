@@ -24,6 +24,12 @@ from mq9.client.runtime.blocking import run_in_background
 from mq9.client.transport.connection import SILENCE_S, Connection
 from mq9.client.transport.link import Link
 from mq9.client.transport.pubsub import Msg
+from mq9.client.transport.release_check import (
+    PROBE_BODY,
+    PROBE_SUBJECT,
+    check_probe_reply,
+    needs_probe,
+)
 from mq9.errors import Mq9Error
 from mq9.nats import replies
 from mq9.nats.frames import Ping, Pong, ProtocolError
@@ -119,6 +125,10 @@ class Direct:
             connect_frame + replies.subscribe(self._inbox + b"*", b"", b"1") + replies.PING
         )
         self._read_until(Pong)
+        if needs_probe(info):  # A load balancer may have selected another broker than for `link`.
+            inbox = self._inbox + b"probe"
+            self._socket.sendall(replies.publish(PROBE_SUBJECT, inbox, b"", PROBE_BODY))
+            check_probe_reply(self._read_until(replies.Delivery), link.server)
         call_on(link.lost.get_loop(), self._close_when_idle, link, self._socket)
 
     def _start_tls(self, link: Link) -> None:

@@ -4,6 +4,7 @@ A `Link` never reconnects: connection.py opens the next one.
 
     greet:   open socket -> TLS, if it comes first -> INFO
     log_in:  TLS, if either side requires it -> CONNECT, PING -> PONG: the link is ready
+    request: SUB, PUB -> MSG, UNSUB: for the dialer, before the connection has the link
 """
 
 import asyncio
@@ -28,6 +29,7 @@ log = logging.getLogger("mq9.client")
 
 CLOSE_TIMEOUT_S: Final = 2.0  # for writing buffered data
 READ_BYTES_MAX: Final = 256 * 1024  # as in asyncio
+_REQUEST_SID: Final = b"0"  # The ids of a connection's subscriptions begin at 1.
 
 
 class _ReadBuffer(threading.local):
@@ -101,6 +103,7 @@ class Link(asyncio.BufferedProtocol):
         self.remote = ("", 0)  # IP address and port
         self._loop = asyncio.get_running_loop()
         self._events = events
+        self._on_deliveries = events.on_deliveries
         self._attempt = attempt
         self._rejection_type = Rejected  # the kind of the last -ERR
         self._parser = ReplyParser()
@@ -193,6 +196,30 @@ class Link(asyncio.BufferedProtocol):
                 ) from None
             raise
 
+    async def request(self, subject: bytes, inbox: bytes, payload: bytes) -> Delivery:
+        """Send one request on a link that is not in use yet, and wait for its reply.
+
+        Raises Rejected if the server refuses the subject or the inbox, or if the link is lost.
+        """
+        reply: asyncio.Future[Delivery] = self._loop.create_future()
+
+        def on_deliveries(deliveries: list[Delivery]) -> None:
+            if not reply.done():
+                reply.set_result(deliveries[0])
+
+        self._on_deliveries = on_deliveries
+        self.write(
+            replies.subscribe(inbox, b"", _REQUEST_SID),
+            replies.publish(subject, inbox, b"", payload),
+        )
+        await self._wait_in_handshake(self.ping())  # A refusal arrives before the PONG.
+        if self.server_errors:
+            raise self._rejection_type(self.last_error)
+        await self._wait_in_handshake(reply)
+        self.write(replies.unsubscribe(_REQUEST_SID))
+        self._on_deliveries = self._events.on_deliveries
+        return reply.result()
+
     async def _upgrade(self, tls: ssl.SSLContext | None, tls_name: str) -> None:
         """Start TLS after the greeting.
 
@@ -218,7 +245,7 @@ class Link(asyncio.BufferedProtocol):
             raise ConnectionResetError("the connection was closed during the TLS handshake")
         self._transport, self.tls = transport, (context, tls_name)
 
-    async def _wait_in_handshake(self, event: asyncio.Future[None]) -> None:
+    async def _wait_in_handshake(self, event: asyncio.Future[Any]) -> None:
         """Wait for an event of the handshake. Raises Rejected if the link is lost first."""
         await asyncio.wait([event, self.lost], return_when=asyncio.FIRST_COMPLETED)
         if event.done() and not event.cancelled():
@@ -302,11 +329,11 @@ class Link(asyncio.BufferedProtocol):
                     continue
                 # Keep the order: a PONG promises that earlier messages have been delivered.
                 if deliveries:
-                    self._events.on_deliveries(deliveries)
+                    self._on_deliveries(deliveries)
                     deliveries = []
                 self._on_frame(frame)
             if deliveries:
-                self._events.on_deliveries(deliveries)
+                self._on_deliveries(deliveries)
         except (ProtocolError, ConnectionError) as failure:
             self.last_error = self.last_error or f"this is no NATS server: {failure}"
             self.abort()
