@@ -89,7 +89,7 @@ def body_of(name: str, card: dict[str, Any]) -> dict[str, Any]:
 def evaluate(
     cards: list[dict[str, Any]], queries: list[dict[str, Any]], settings: Settings, brokers: int = 1
 ) -> dict[str, dict[str, float]]:
-    local = LocalRegistry(None, settings) if brokers == 1 else SpreadRegistry(settings, brokers)
+    local = LocalRegistry(settings) if brokers == 1 else SpreadRegistry(settings, brokers)
     try:
         by_name = cards_by_name(cards)
         local.register_all([body_of(*item) for item in by_name.items()], outstanding=64)
@@ -137,7 +137,7 @@ def evaluate_requests(language: str, settings: Settings) -> dict[str, dict[str, 
     by_name = cards_by_name(
         [card for card in read("cards.jsonl") if card["collection"] == "metatool"]
     )
-    local = LocalRegistry(None, settings)
+    local = LocalRegistry(settings)
 
     def found(text: str) -> list[str]:
         return [agent["name"] for agent in local.discover(semantic=text, limit=RESULTS)["agents"]]

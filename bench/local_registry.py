@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Callable
-from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
@@ -11,9 +10,8 @@ import msgspec
 from broker_node.registry.embedder import Embedder
 from broker_node.registry.fit.query import Fit, FitQuery
 from broker_node.registry.registry import Registry, RegistryHost
-from broker_node.registry.visibility import PUBLIC, Visibility
+from broker_node.registry.visibility import PUBLIC
 from broker_node.storage.commit import GroupCommit
-from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.memory_store import MemoryStore
 from mq9.common.base.clock import Clock, SystemClock
 from mq9.common.config.settings import Settings
@@ -23,17 +21,15 @@ MakeEmbedder = Callable[[Settings, Clock], Embedder | None]
 
 
 class LocalRegistry:
-    """A started registry on LMDB (with fsync) in `path`, or in memory.
+    """A started registry in memory.
 
     There is no event loop: the thread that waits for a result executes the callbacks.
     """
 
-    def __init__(
-        self, path: Path | None, settings: Settings, make_embedder: MakeEmbedder | None = None
-    ) -> None:
+    def __init__(self, settings: Settings, make_embedder: MakeEmbedder | None = None) -> None:
         self._calls: SimpleQueue[Callable[[], None]] = SimpleQueue()
         self.clock = SystemClock()
-        self.store = MemoryStore() if path is None else LmdbStore(path, reserve_bytes=0)
+        self.store = MemoryStore()
         self.commit = GroupCommit(
             self.store, self.clock, call_soon=self._calls.put, call_soon_threadsafe=self._calls.put
         )
@@ -69,7 +65,7 @@ class LocalRegistry:
         while completed < len(bodies):
             self.run_next()
 
-    def discover(self, visibility: Visibility = PUBLIC, /, **body: Any) -> dict[str, Any]:
+    def discover(self, **body: Any) -> dict[str, Any]:
         """Execute one DISCOVER."""
         replies: list[bytes] = []
 
@@ -78,7 +74,7 @@ class LocalRegistry:
                 raise failure
             replies.append(reply)
 
-        self.registry.discover(msgspec.json.encode(body), 1, on_reply, "", visibility)
+        self.registry.discover(msgspec.json.encode(body), 1, on_reply, "", PUBLIC)
         while not replies:
             self.run_next()
         reply: dict[str, Any] = msgspec.json.decode(replies[0])

@@ -22,13 +22,14 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final, NamedTuple
 
+from aiohttp import web
+
 from bench.broker import MANY, Load, Target
 from bench.cluster import end
 from bench.hardware import print_hardware
 from bench.jetstream_cluster import JetStreamCluster
 from bench.mq9_cluster import Mq9Cluster
 from bench.systems import HOST, used_s
-from bench.tracing import ignore_spans
 from tests.support.http_service import serving
 from tests.support.raw import RawClient
 from tests.support.server import ServerProcess
@@ -53,6 +54,12 @@ class System(NamedTuple):
     id_header: str = "mq9-msg-id"  # what load.c writes before an idempotency id
     prefix: str = "$mq9.AI.MSG.SEND."  # of the subjects
     good: str = '"error":""'  # a part of each reply that is no error
+
+
+async def ignore_spans(request: web.Request) -> web.Response:
+    """A collector of traces."""
+    await request.read()
+    return web.Response(content_type="application/x-protobuf")
 
 
 def start(name: str, directory: Path, stack: ExitStack, slots: int) -> System:

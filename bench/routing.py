@@ -68,7 +68,7 @@ def shares(requests: Requests, chosen: Chosen) -> Shares:
 
 @contextmanager
 def registry_of(fleet: Fleet, embedder: Embedder | None) -> Iterator[LocalRegistry]:
-    with closing(LocalRegistry(None, Settings(), lambda *_: embedder)) as local:
+    with closing(LocalRegistry(Settings(), lambda *_: embedder)) as local:
         local.register_all(
             [{"name": name, **card} for name, card in fleet.cards.items()], outstanding=64
         )

@@ -24,7 +24,7 @@ class SpreadRegistry:
     """Registries in memory. Registry n of N has the agents of every N-th slot."""
 
     def __init__(self, settings: Settings, brokers: int) -> None:
-        self._parts = [LocalRegistry(None, settings) for _ in range(brokers)]
+        self._parts = [LocalRegistry(settings) for _ in range(brokers)]
         self._shards = [RegistryShard(part.registry) for part in self._parts]
 
     def close(self) -> None:

@@ -34,7 +34,7 @@ def main() -> None:
     )
     options = parser.parse_args()
     print_hardware()
-    programs = commands("consume", options.only)
+    programs = commands(options.only)
     rates: dict[tuple[str, str], list[float]] = {}
     with ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-"))

@@ -10,7 +10,7 @@ from typing import Final
 import pytest
 
 from bench.broker import Target
-from sdk.conformance.sdks import DOTNET, PROGRAMS
+from sdk.conformance.sdks import PROGRAMS
 from tests.interop.programs import Program, directory, prepare
 from tests.support.raw import publication
 
@@ -18,29 +18,28 @@ HERE: Final = Path(__file__).parent
 SIZE: Final = 256  # bytes of a message
 TOGETHER: Final = 500  # messages that are sent before their replies are read
 TIMEOUT_S: Final = 300
-LANGUAGES: Final = ("python", "js", "go", "java", "rust")  # those that have a consumer here
-AGENTS: Final = (*LANGUAGES, "csharp")  # those that have agents
+LANGUAGES: Final = ("python", "js", "go", "java", "rust")
 
 
-def commands(name: str, languages: Iterable[str]) -> dict[str, list[str]]:
-    """The program `consume` or `agents` of each language whose tools this machine has. Builds it and its SDK if necessary."""
+def commands(languages: Iterable[str]) -> dict[str, list[str]]:
+    """The consumer of each language whose tools this machine has. Builds it and its SDK if necessary."""
     programs = {}
     for language in languages:
         try:
-            programs[language] = _command(name, language)
+            programs[language] = _command(language)
         except pytest.skip.Exception as reason:
             print(f"without {language}: {reason}")
     return programs
 
 
-def _command(name: str, language: str) -> list[str]:
+def _command(language: str) -> list[str]:
     if language == "python":
-        return [sys.executable, "-m", f"bench.sdks.{name}"]
+        return [sys.executable, "-m", "bench.sdks.consume"]
     prepare(PROGRAMS[language])
-    return prepare(_program(name, language, directory(PROGRAMS[language])))
+    return prepare(_program(language, directory(PROGRAMS[language])))
 
 
-def _program(name: str, language: str, build: Path) -> Program:
+def _program(language: str, build: Path) -> Program:
     """`build`: the build directory of the SDK. The commands contain it, so a changed SDK leads to a new build."""
     program, sdk = (
         partial(Program, f"the benchmark for {language}", language, root=HERE),
@@ -58,7 +57,7 @@ def _program(name: str, language: str, build: Path) -> Program:
             "--no-fund",
             *packages,
         )
-        return program(fetch=(install,), command=("node", f"{{source}}/{name}.mjs"))
+        return program(fetch=(install,), command=("node", "{source}/consume.mjs"))
     if language == "go":
         compile_go = (
             "go",
@@ -67,27 +66,16 @@ def _program(name: str, language: str, build: Path) -> Program:
             sdk,
             "-o",
             "{build}/program",
-            f"{{source}}/{name}/main.go",
+            "{source}/consume/main.go",
         )
         return program(build=(compile_go,), command=("{build}/program",))
     if language == "java":
         libraries = f"{build}/lib/*:{build}/classes"
-        compile_java = ("javac", "-cp", libraries, "-d", "{build}/classes", f"{name.title()}.java")
+        compile_java = ("javac", "-cp", libraries, "-d", "{build}/classes", "Consume.java")
         return program(
             build=(compile_java,),
-            command=("java", "-cp", f"{libraries}:{{build}}/classes", name.title()),
+            command=("java", "-cp", f"{libraries}:{{build}}/classes", "Consume"),
         )
-    if language == "csharp":
-        library = f"-p:Mq9Dll={sdk}/target/bin/Mq9/release/Mq9.dll"
-        compile_csharp = (
-            *DOTNET,
-            "build",
-            "--configuration=Release",
-            "-maxCpuCount:1",
-            library,
-            "--output={build}/out",
-        )
-        return program(build=(compile_csharp,), command=("dotnet", "{build}/out/Agents.dll"))
     add = (
         ("cp", f"{sdk}/Cargo.lock", "."),
         ("cargo", "add", "--quiet", "--path", sdk),
@@ -102,7 +90,7 @@ def _program(name: str, language: str, build: Path) -> Program:
         "--target-dir",
         "{build}/target",
     )
-    return program(fetch=add, build=(compile_rust,), command=(f"{{build}}/target/release/{name}",))
+    return program(fetch=add, build=(compile_rust,), command=("{build}/target/release/consume",))
 
 
 def fill(target: Target, count: int) -> str:

@@ -110,7 +110,7 @@ def embedder() -> Iterator[Embedder]:
 
 
 def routes(embedder: Embedder, cards: dict[str, Any], texts: list[str]) -> dict[str, str]:
-    with closing(LocalRegistry(None, Settings(), lambda *_: embedder)) as local:
+    with closing(LocalRegistry(Settings(), lambda *_: embedder)) as local:
         local.register_all([{"name": name, **card} for name, card in cards.items()], outstanding=8)
         local.wait_until_idle()
         return {

@@ -1,7 +1,7 @@
-"""Runs a server so that another process can count what it remembers.
+"""Runs a server so that another process can count the cycles that it drops.
 
     command = [*WRAPPER, *COMMAND]                     # python -m tests.support.counted python -m broker_node
-    counts = count(server.pid, directory)              # the census of the process, and the rows of its store
+    cycles = count_cycles(server.pid, directory)
 
 `directory` is the value of DIRECTORY_VARIABLE in the environment of the server. A thread of the server waits for a signal, and
 writes the counts to a pipe there.
@@ -14,46 +14,23 @@ import runpy
 import signal
 import sys
 import threading
-from functools import cache
 from pathlib import Path
 from typing import Final
 
-from broker_node.storage.interface import Table
-from broker_node.storage.lmdb_store import LmdbStore
 from mq9.common.process.garbage import COLLECTOR
-from tests.support.census import census
 from tests.support.cycles import take_cycles
 
 WRAPPER: Final = [sys.executable, "-m", "tests.support.counted"]
 DIRECTORY_VARIABLE: Final = "CENSUS_DIRECTORY"
-_CENSUS: Final = signal.SIGRTMIN
-_ROWS: Final = signal.SIGRTMIN + 1
-_CYCLES: Final = signal.SIGRTMIN + 2
-_SIGNALS: Final = {_CENSUS, _ROWS, _CYCLES}
-_LAST: Final = b"\xff" * 511
-
-
-def count(pid: int, directory: Path) -> dict[str, int]:
-    """The counts of a process that runs in this wrapper. Rows have the names of their tables."""
-    return _request(pid, directory, _CENSUS)
-
-
-def count_rows(pid: int, directory: Path) -> dict[str, int]:
-    """Only the rows. The process also collects its garbage, after which it does not examine the present objects for an hour:
-    `count` finds those that this keeps in memory."""
-    return _request(pid, directory, _ROWS)
+_SIGNALS: Final = {signal.SIGRTMIN}
 
 
 def count_cycles(pid: int, directory: Path) -> dict[str, int]:
     """The cycles that the process has dropped since the last call. From the first call on, its collector is off."""
-    return _request(pid, directory, _CYCLES)
-
-
-def _request(pid: int, directory: Path, number: int) -> dict[str, int]:
     pipe = directory / f"{pid}.pipe"
     if not pipe.exists():
         os.mkfifo(pipe)
-    os.kill(pid, number)
+    os.kill(pid, signal.SIGRTMIN)
     counts: dict[str, int] = json.loads(pipe.read_text())
     return counts
 
@@ -61,15 +38,8 @@ def _request(pid: int, directory: Path, number: int) -> dict[str, int]:
 def _wait() -> None:
     pipe = Path(os.environ[DIRECTORY_VARIABLE]) / f"{os.getpid()}.pipe"
     while True:
-        number = signal.sigwait(_SIGNALS)
-        if number == _CYCLES:
-            pipe.write_text(json.dumps(_take_all_cycles()))
-            continue
-        is_census = number == _CENSUS
-        counts = {**(census() if is_census else {}), **_rows()}
-        if not is_census:
-            gc.collect()
-        pipe.write_text(json.dumps(counts))
+        signal.sigwait(_SIGNALS)
+        pipe.write_text(json.dumps(_take_all_cycles()))
 
 
 def _take_all_cycles() -> dict[str, int]:
@@ -78,20 +48,6 @@ def _take_all_cycles() -> dict[str, int]:
     vars(COLLECTOR).update(dict.fromkeys(("collect_young", "check", "check_limit"), lambda: None))
     gc.unfreeze()
     return take_cycles()
-
-
-def _rows() -> dict[str, int]:
-    return {
-        table.name: len(store.keys(table, b"", _LAST, 1 << 40))
-        for store in _stores()
-        for table in Table
-    }
-
-
-@cache
-def _stores() -> list[LmdbStore]:
-    gc.unfreeze()  # `get_objects` omits frozen ones
-    return [each for each in gc.get_objects() if isinstance(each, LmdbStore)]
 
 
 def main() -> None:
