@@ -17,8 +17,6 @@ from mq9 import __version__
 from mq9.cli.common.command import Session
 from mq9.cli.common.connection import context_option
 from mq9.cli.common.parameters import connection_options
-from mq9.common.config import editions
-from mq9.errors import Mq9Error
 
 # The sections of `--help`, the most used first. Each one maps a noun to the module whose group
 # `app` contains it.
@@ -184,16 +182,7 @@ def _completion_option(name: str, help_: str) -> click.Option:
     )
 
 
-def _check_edition(**_options: object) -> None:
-    """Refuse an unknown edition before any command acts."""
-    try:
-        editions.current()
-    except Mq9Error as failure:
-        raise click.UsageError(failure.text) from failure
-
-
 app = NounGroup(
-    callback=_check_edition,
     help="""A message broker for AI agents: registry, durable mailboxes and durable execution.
 
     The connection options can come before or after the command. `mq9 context` saves them under a name.

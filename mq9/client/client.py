@@ -44,7 +44,6 @@ from mq9.client.tasks.task_group import GroupSender, TaskGroup
 from mq9.client.transport.connection import DEFAULT_URL, ConnectOptions, server_list
 from mq9.client.transport.environment import with_environment
 from mq9.client.transport.monitoring.health import Health
-from mq9.common.config import editions
 from mq9.common.files import exact_json
 from mq9.errors import error
 from mq9.protocol.address import is_pattern
@@ -88,7 +87,6 @@ class Client(
         timeout_s: float = TIMEOUT_S,
         **options: Unpack[ConnectOptions],
     ) -> None:
-        editions.current()  # An unknown edition must fail here, and not in the middle of a task.
         if servers is None:
             servers = os.environ.get("MQ9_URL") or DEFAULT_URL
         urls = server_list(servers)

@@ -22,7 +22,6 @@ from mq9.cli.common import exits, output
 from mq9.cli.common.arguments import duration
 from mq9.cli.common.connection import connection_values, context_option
 from mq9.cli.common.parameters import Command, click_parameters, connection_option, option
-from mq9.common.config import editions
 from mq9.errors import Forbidden, Mq9Error, NotFound, RequestError, error
 from mq9.protocol.address import own_letters_address
 
@@ -116,13 +115,12 @@ class Session:
 
         secrets = (self.password, self.password_file, self.token_file, self.creds, self.tls_cert)
         has_login = self.user or any(secrets)
-        may_be_operator = not has_login and editions.has(editions.OPERATOR_LOGIN)
         return {
             "name": "mq9-cli",
             "user": self.user or None,
             "password": self.password or None,
             "password_file": None if self.password else self.password_file or None,
-            "token": self.token or (token_for_command() if may_be_operator else None),
+            "token": self.token or (None if has_login else token_for_command()),
             "token_file": None if self.token else self.token_file or None,
             "credentials": self.creds or None,
             "tenant": self.tenant or None,

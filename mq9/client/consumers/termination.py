@@ -35,7 +35,6 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from mq9.client.runtime import green
 from mq9.client.runtime.background import call_on, process_number
 from mq9.client.runtime.calls import Call
-from mq9.common.config import editions
 from mq9.errors import Mq9Error
 
 if TYPE_CHECKING:
@@ -179,7 +178,7 @@ class _SignalHandlers:
         """The program has left a loop after SIGTERM. The last consumer sees to its exit."""
         if not self._waiting:
             # The program may be in a slow `finally` already, which a cancellation would cut.
-            pending_exit.begin(delay_s=ASYNC_DELAY_S if editions.has(editions.LONG_CLEANUP) else 0)
+            pending_exit.begin(delay_s=ASYNC_DELAY_S)
 
     def end(self) -> None:
         """Let the signal end the program, after all consumers. Only the first call does this."""

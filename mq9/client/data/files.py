@@ -17,7 +17,6 @@ from mq9.client.data.content import Content, Download, ObjectSource, may_block
 from mq9.client.data.reference import Reference, read_reference
 from mq9.client.runtime.blocking import FinishedBytes, also_blocking
 from mq9.client.runtime.internal_names import internal
-from mq9.common.config import editions
 from mq9.errors import Mq9Error, error
 
 
@@ -56,8 +55,6 @@ class File:
         """
         if not isinstance(self.source, os.PathLike):
             return self._stream()
-        if not editions.has(editions.STREAMED_FILES):
-            return Content(Path(self.source).read_bytes())
         return Content(Path(self.source), is_snapshot=True)
 
     def _stream(self) -> Content:

@@ -35,7 +35,6 @@ from mq9.client.runs.waits import Wait
 from mq9.client.tasks.refusals import false_if_refusal, has_refusal, is_refusal
 from mq9.client.tasks.task import RetryLater, TaskFailed
 from mq9.client.tasks.task_records import ANSWERED, SEALED_REFUSAL, Answered, check_name, result_in
-from mq9.common.config import editions
 from mq9.common.files import exact_json
 
 log = logging.getLogger("mq9.client")
@@ -199,10 +198,7 @@ def _judged(asked: Asked, rules: AnswerRules) -> dict[str, Any]:
         # An earlier run has accepted it. No row depends on it, so if it cannot
         # become a value of the present type, a new answer is better than a pause.
         fits = _conversion_problem(value | {FITS: True}, rules) is None
-    is_made_false = editions.has(editions.FALSE_REFUSALS) and not editions.has(
-        editions.READ_REFUSALS
-    )
-    if rules.use.text_prefixes and not is_made_false:
+    if rules.use.text_prefixes:
         return value | {FITS: fits, _AS_TEXT: True}
     return value | {FITS: fits}
 

@@ -22,7 +22,6 @@ from mq9.client.runs.task_link import TaskLink
 from mq9.client.tasks.refusals import with_refusals
 from mq9.client.tasks.status import task_failure
 from mq9.client.tasks.task import TaskFailed
-from mq9.common.config import editions
 from mq9.errors import Mq9Error
 
 CLEANUP_OF: Final = "mq9-cleanup"  # This header names the first task.
@@ -33,7 +32,7 @@ async def add_cleanup(run: Run, plan: StepPlan, plans: list[StepPlan], snapshot:
     """See `RunningTask.on_abort`. The row tells the broker that the task needs a clean-up."""
     run.begin_wait("on_abort")
     run.become_durable()
-    run.link.needs_recipients |= editions.has(editions.KEY_WAITS)
+    run.link.needs_recipients = True
     plans.append(plan)
     async with run.begin(call_of(run, CLEANUP, plan)) as opened:
         if opened.is_new and run.is_collecting:

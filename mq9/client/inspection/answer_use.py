@@ -10,7 +10,6 @@ from typing import Any
 import msgspec
 
 from mq9.client.tasks.refusals import false_if_refusal, parsed, with_false_consent
-from mq9.common.config import editions
 from mq9.protocol.consent import CONSENT_FIELDS, consent_in
 
 
@@ -32,8 +31,7 @@ class AnswerUse(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def reads_text(self, answer: Any) -> bool:
         """Whether the function decides by the text of this answer, and not by its truth."""
-        is_recognized = isinstance(answer, str) and answer.lower().startswith(self.text_prefixes)
-        return is_recognized and editions.has(editions.READ_REFUSALS)
+        return isinstance(answer, str) and answer.lower().startswith(self.text_prefixes)
 
     def fit(self, answer: Any) -> Any:
         """Return the answer in the form that the function understands.
@@ -58,7 +56,7 @@ class AnswerUse(msgspec.Struct, frozen=True, omit_defaults=True):
             return False if consent_in(parsed(value)) is False else value
         if self.is_text or self.words or self.reads_text(value):
             return value
-        return false_if_refusal(value) if editions.has(editions.FALSE_REFUSALS) else value
+        return false_if_refusal(value)
 
     def _as_word(self, answer: Any) -> Any:
         if answer in self.words:
@@ -81,9 +79,7 @@ class AnswerUse(msgspec.Struct, frozen=True, omit_defaults=True):
             if not fields:
                 raise ValueError("the answer must be an object")
         flags = {name: required_consent(fields[name]) for name in self.flags if fields.get(name)}
-        if editions.has(editions.FALSE_REFUSALS):
-            fields = with_false_consent(fields)
-        return {**fields, **flags}
+        return {**with_false_consent(fields), **flags}
 
 
 def required_consent(answer: Any) -> bool:

@@ -11,7 +11,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from mq9.client.replay.calls import Call, record_of
 from mq9.client.replay.journal import CLEANUP, RESULT, SLEEP, STEP, SUBTASK, Journal, Record
-from mq9.common.config import editions
 
 
 def has_error(call: Call) -> bool:
@@ -31,12 +30,7 @@ def deferred_failures(
     failures: Iterable[Call], causes: Collection[Call], unnamed: Collection[Call]
 ) -> list[Call]:
     """Return the calls that `RetryLater` repeats, whatever has followed them."""
-    # Only release 0.8 has repeated unnamed errors.
-    if editions.has(editions.NAMED_RETRIES) or editions.current() != "0.8":
-        return [each for each in failures if each in causes and each not in unnamed]
-    if causes:
-        return [each for each in failures if each in causes]
-    return list(filter(has_error, failures))
+    return [each for each in failures if each in causes and each not in unnamed]
 
 
 def unhandled_failures(

@@ -11,7 +11,6 @@ from collections.abc import Collection, Iterator, Sequence
 
 from mq9.client.replay.calls import Call, record_of
 from mq9.client.replay.journal import CALLS, FAILURE, WARNING, Row
-from mq9.common.config import editions
 
 
 class FailedAgents:
@@ -39,8 +38,6 @@ class FailedAgents:
 
     def to_repeat(self, uncaught: Collection[Call], rows: Sequence[Row]) -> list[Call]:
         """Return the calls to void. The errors of the `uncaught` ones have ended the attempt."""
-        if not editions.has(editions.KEPT_AGENT_ERRORS):
-            uncaught = self._errors
         return [
             call
             for call, backups in self._backups.items()
