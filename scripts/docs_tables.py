@@ -25,7 +25,7 @@ from mq9 import errors
 from mq9.cli.common.parameters import ConnectionOption
 from mq9.cli.root import app
 from mq9.common.base.clock import SystemClock
-from mq9.common.config import editions, limits
+from mq9.common.config import limits
 from mq9.common.config import settings as settings_module
 from mq9.common.config.settings import FIELDS, Settings, env, flag
 from scripts import helm_schema
@@ -81,15 +81,6 @@ def error_codes() -> str:
             (f"`{code}`", f"`{row.template}`", str(row.status), retry, f"`{kind}`", row.doc)
         )
     return _table(("code", "text", "status", "retry", "exception", "when"), rows)
-
-
-def edition_rules() -> str:
-    """The rules that an earlier edition skips, with the newest such edition."""
-    rows = []
-    for rule in sorted(editions.rules().values(), key=lambda each: each.since, reverse=True):
-        edition = editions.EDITIONS[editions.EDITIONS.index(rule.since) - 1]
-        rows.append((edition, rule.process, rule.default, rule.earlier, rule.risk))
-    return _table(("edition", "set it for the", "default", "with the edition", "risk"), rows)
 
 
 def settings() -> str:
@@ -286,7 +277,6 @@ TABLES: dict[str, Callable[[], str]] = {
     "api": python_api,
     "cli": cli,
     "commands": commands,
-    "editions": edition_rules,
     "errors": error_codes,
     "limits": limit_values,
     "metasettings": meta_settings,

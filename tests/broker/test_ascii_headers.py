@@ -16,6 +16,8 @@ from tests.support.nats_in_process import Listener, NatsClient
 from tests.support.raw import header_block
 
 PATHS = ("stream", "window", "push")
+REASON = "Größe fehlt"
+ENCODED = "=?UTF-8?B?R3LDtsOfZSBmZWhsdA==?="
 
 
 class ClusterWithInterest(InProcessCluster):
@@ -119,6 +121,28 @@ def test_messages_of_a_stream_are_encoded(listener: Listener, times: int) -> Non
     blocks = [each.header for each in client.take()]
     assert b"".join(blocks).isascii()
     assert [decoded(header_dict(each)["note"]) for each in blocks] == [TEXT] * 2 * times
+
+
+@pytest.mark.parametrize(
+    ("language", "version", "value"),
+    [
+        ("go", "1.47.0", REASON),
+        ("python3", "2.15.0", REASON),
+        ("python3", "2.14.0", ENCODED),
+        (".NET", "2.6.0", ENCODED),
+        ("java", "2.26.4", ENCODED),
+        ("", "", ENCODED),
+    ],
+)
+def test_stock_client_reads_a_converted_header(language: str, version: str, value: str) -> None:
+    host = InProcessBroker(embedding="none")
+    with closing(host), closing(Listener(host)) as listener:
+        reader = listener.connect(lang=language, version=version)
+        reader.subscribe("news")
+        from_mqtt = header_block({"mqtt-qos": "1", "note": REASON, "ö": "x"})
+        listener.connect().publish("news", b"x", header=from_mqtt)
+        [message] = reader.take()
+    assert header_dict(message.header) == {"mqtt-qos": "1", "note": value, "%C3%B6": "x"}
 
 
 def test_converted_message_keeps_its_subject() -> None:
