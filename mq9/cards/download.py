@@ -10,28 +10,35 @@ The author of a URL must not be able to reach the private network of the user. T
 - Each redirect passes the same checks, and it must not lead from https to http.
 - Size and time are limited.
 
-This is blocking code for the command line, and it uses only the standard library.
+This is blocking code for the command line.
 """
 
-import http.client
 import ipaddress
-import socket
-import ssl
 from collections.abc import Callable
+from functools import partial
 from typing import Final, NamedTuple
 from urllib.parse import urljoin, urlsplit
 
 from mq9.cards.documents import ENDINGS
 from mq9.common.base.clock import Clock
 from mq9.common.net import networks
-from mq9.errors import error
+from mq9.common.net.http_request import (
+    Request,
+    RequestFailed,
+    Response,
+    UnknownHost,
+    Url,
+    sending,
+    split_url,
+)
+from mq9.errors import Mq9Error, error
 
 # A2A 0.3 and later; 0.2
 WELL_KNOWN: Final = ("/.well-known/agent-card.json", "/.well-known/agent.json")
 DOCUMENT_BYTES_MAX: Final = 1024 * 1024
 TIMEOUT_S: Final = 10.0  # for the whole import with name lookups, redirects and both URLs
 REDIRECTS_MAX: Final = 3
-READ_BYTES: Final = 16 * 1024
+_HEADERS: Final = {"Accept": "application/json, */*;q=0.8"}
 _REDIRECTS: Final = (301, 302, 303, 307, 308)
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
@@ -45,17 +52,6 @@ class Download(NamedTuple):
     data: bytes
 
 
-class _Target(NamedTuple):
-    """A parsed URL and the checked address of its host."""
-
-    url: str
-    is_https: bool
-    host: str
-    port: int
-    path: str
-    address: str
-
-
 class _Deadline(NamedTuple):
     """The deadline of the whole import."""
 
@@ -67,27 +63,12 @@ class _Deadline(NamedTuple):
         """The remaining seconds. Raises UNAVAILABLE after the deadline."""
         left_s = self.deadline_s - self.clock.monotonic_s()
         if left_s <= 0:
-            raise error(
-                "UNAVAILABLE", reason=f"{url}: no complete response within {self.timeout_s:g} s"
-            )
+            raise self.missed(url)
         return left_s
 
-
-class _PinnedConnection(http.client.HTTPConnection):
-    """A connection to the checked address.
-
-    The certificate and the Host header still use the name of the host.
-    """
-
-    def __init__(self, target: _Target, timeout_s: float) -> None:
-        super().__init__(target.host, target.port, timeout=timeout_s)
-        self._target = target
-
-    def connect(self) -> None:
-        raw = socket.create_connection((self._target.address, self._target.port), self.timeout)
-        if self._target.is_https:
-            raw = ssl.create_default_context().wrap_socket(raw, server_hostname=self._target.host)
-        self.sock = raw
+    def missed(self, url: str) -> Mq9Error:
+        reason = f"{url}: no complete response within {self.timeout_s:g} s"
+        return error("UNAVAILABLE", reason=reason)
 
 
 def is_public(address: Address) -> bool:
@@ -149,73 +130,54 @@ def _place(url: str) -> str:
 def _get(url: str, is_allowed: IsAllowed, deadline: _Deadline) -> tuple[int, bytes]:
     """Send a GET request and follow redirects. Returns the status and the body."""
     for _ in range(REDIRECTS_MAX + 1):
-        target = _check(url, is_allowed)
-        status, location, body = _request(target, deadline)
+        status, headers, body = _request(url, is_allowed, deadline)
+        location = headers.get("Location")
         if status not in _REDIRECTS or not location:
             return status, body
         target_url = urljoin(url, location)
-        if target.is_https and urlsplit(target_url).scheme != "https":
+        if urlsplit(url).scheme == "https" and urlsplit(target_url).scheme != "https":
             raise error("FORBIDDEN", reason=f"{url} redirects from https to {target_url}")
         url = target_url
     raise error("UNAVAILABLE", reason=f"more than {REDIRECTS_MAX} redirects")
 
 
-def _check(url: str, is_allowed: IsAllowed) -> _Target:
-    """Parse a URL and resolve its host.
-
-    Every address must be allowed, because any of them could be used.
-    """
+def _request(url: str, is_allowed: IsAllowed, deadline: _Deadline) -> Response:
+    """Send one GET request, and convert its failures."""
+    parts, left_s = _split(url), deadline.left_s(url)
+    request = Request("GET", parts, _HEADERS, reply_bytes_max=DOCUMENT_BYTES_MAX + 1)
     try:
-        parts = urlsplit(url)
-        port = parts.port or (443 if parts.scheme == "https" else 80)
+        with sending(request, partial(_checked, parts.host, is_allowed), left_s) as pending:
+            response = pending.result(left_s)
+    except TimeoutError:
+        raise deadline.missed(url) from None
+    except UnknownHost as failure:
+        reason = f"{parts.host} cannot be resolved: {failure.__cause__}"
+        raise error("UNAVAILABLE", reason=reason) from None
+    except RequestFailed as failure:
+        cause = failure.__cause__
+        detail = f": {type(cause).__name__} {cause}" if cause else ""
+        raise error("UNAVAILABLE", reason=f"{url}: {failure}{detail}") from None
+    if len(response.body) > DOCUMENT_BYTES_MAX:
+        raise error("PAYLOAD_TOO_LARGE", size=len(response.body), limit=DOCUMENT_BYTES_MAX)
+    return response
+
+
+def _split(url: str) -> Url:
+    try:
+        # The package `idna` is no dependency of the command line.
+        parts = split_url(url, lambda host: host.encode("idna"))
     except ValueError as failure:
         raise error("INVALID_REQUEST", reason=f"not a URL: {failure}") from None
-    if parts.scheme not in ("http", "https") or not parts.hostname or parts.username is not None:
+    given = urlsplit(url)
+    if given.scheme not in ("http", "https") or not parts.host or given.username is not None:
         raise error("INVALID_REQUEST", reason=f"not an http or https URL: {url}")
-    try:
-        infos = socket.getaddrinfo(parts.hostname, port, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError) as failure:
-        raise error(
-            "UNAVAILABLE", reason=f"{parts.hostname} cannot be resolved: {failure}"
-        ) from None
-    addresses = [str(info[4][0]) for info in infos]
+    return parts
+
+
+def _checked(host: str, is_allowed: IsAllowed, addresses: list[str]) -> list[str]:
+    """Return the addresses of a host. Every one must be allowed, because any could be used."""
     for address in addresses:
         if not is_allowed(ipaddress.ip_address(address.partition("%")[0])):
-            raise error(
-                "FORBIDDEN",
-                reason=f"{parts.hostname} has the address {address}, which is not a public address",
-            )
-    path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
-    return _Target(url, parts.scheme == "https", parts.hostname, port, path, addresses[0])
-
-
-def _request(target: _Target, deadline: _Deadline) -> tuple[int, str, bytes]:
-    """Send a GET request. Returns the status, the Location header and the body.
-
-    The timeout of a socket applies to a single step, so the function checks the deadline after each
-    step.
-    """
-    connection = _PinnedConnection(target, deadline.left_s(target.url))
-    try:
-        connection.request(
-            "GET",
-            target.path,
-            headers={"Accept": "application/json, */*;q=0.8", "User-Agent": "mq9"},
-        )
-        response = connection.getresponse()
-        body = bytearray()
-        while chunk := response.read1(READ_BYTES):
-            body += chunk
-            if len(body) > DOCUMENT_BYTES_MAX:
-                raise error("PAYLOAD_TOO_LARGE", size=len(body), limit=DOCUMENT_BYTES_MAX)
-            left_s = deadline.left_s(target.url)
-            # http.client closes the socket after the last byte, unless the connection stays open
-            if connection.sock is not None:
-                connection.sock.settimeout(left_s)
-        return response.status, response.getheader("Location") or "", bytes(body)
-    except (OSError, http.client.HTTPException, ValueError) as failure:
-        raise error(
-            "UNAVAILABLE", reason=f"{target.url}: {type(failure).__name__} {failure}"
-        ) from None
-    finally:
-        connection.close()
+            reason = f"{host} has the address {address}, which is not a public address"
+            raise error("FORBIDDEN", reason=reason)
+    return addresses

@@ -1,8 +1,12 @@
 """Download of a document by URL, and the addresses that a URL must not reach."""
 
+import gzip
 import ipaddress
 import json
+import socket
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -10,17 +14,17 @@ from aiohttp import web
 
 from mq9.cards.download import (
     DOCUMENT_BYTES_MAX,
-    TIMEOUT_S,
     Address,
-    _check,
+    _checked,
     download,
     is_public,
     is_same_source,
 )
 from mq9.common.base.clock import SystemClock
+from mq9.common.net.http_request import resolve
 from mq9.common.net.networks import is_allowed
 from mq9.errors import Forbidden, Mq9Error, NotFound
-from tests.support.http_service import pause, serving
+from tests.support.http_service import serving
 
 CARD = {"name": "Geo", "description": "maps", "skills": []}
 CLOCK = SystemClock()
@@ -92,11 +96,11 @@ def test_imports_and_webhooks_agree_with_iana() -> None:
 
 @pytest.mark.parametrize(
     "host",
-    ["127.0.0.1", "localhost", "[::1]", EVERYWHERE, "2130706433", "127.1", "[::ffff:127.0.0.1]"],
+    ["127.0.0.1", "localhost", "::1", EVERYWHERE, "2130706433", "127.1", "::ffff:127.0.0.1"],
 )
 def test_private_host_is_rejected_in_every_notation(host: str) -> None:
     with pytest.raises(Forbidden, match="not a public address"):
-        _check(f"http://{host}/agent.json", is_public)
+        _checked(host, is_public, resolve(host))
 
 
 def test_private_host_is_rejected_by_default() -> None:
@@ -177,28 +181,35 @@ def test_missing_card_and_missing_server_are_errors() -> None:
         download(f"http://127.0.0.1:{port}", CLOCK, allow_private=True)
 
 
-class FastClock(SystemClock):
-    """A clock that advances by one second with each call."""
+def test_compressed_body_is_not_expanded() -> None:
+    packed = gzip.compress(bytes(2 * DOCUMENT_BYTES_MAX))
 
-    def __init__(self) -> None:
-        super().__init__()
-        self.calls = 0
+    async def answer(request: web.Request) -> web.StreamResponse:
+        return web.Response(body=packed, headers={"Content-Encoding": "gzip"})
 
-    def monotonic_s(self) -> float:
-        self.calls += 1
-        return super().monotonic_s() + self.calls
+    with serving(answer) as port:
+        assert download(f"http://127.0.0.1:{port}/a.json", CLOCK, allow_private=True).data == packed
 
 
 @pytest.mark.slow
-def test_slow_server_exceeds_deadline() -> None:
-    async def drip(request: web.Request) -> web.StreamResponse:
-        response = web.StreamResponse()
-        await response.prepare(request)
-        while await pause(request, 0.01):
-            await response.write(b" ")
-        return response
+@pytest.mark.parametrize("start", [b"HTTP/1.1 200 OK\r\nA: ", b"HTTP/1.1 200 OK\r\n\r\n"])
+def test_dripping_server_exceeds_deadline(start: bytes) -> None:
+    """The server drips its head or its body, until the client has closed the connection."""
 
-    clock = FastClock()
-    with serving(drip) as port, pytest.raises(Mq9Error, match=r"no complete response|timed out"):
-        download(f"http://127.0.0.1:{port}/a.json", clock, allow_private=True)
-    assert clock.calls <= TIMEOUT_S + 3
+    def drip() -> None:
+        with listener.accept()[0] as connection, suppress(ConnectionError):
+            connection.sendall(start)
+            connection.settimeout(0.01)
+            while True:
+                with suppress(TimeoutError):
+                    if not connection.recv(4096):
+                        return
+                connection.sendall(b" ")
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
+        listener.settimeout(30)
+        server = pool.submit(drip)
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}/a.json"
+        with pytest.raises(Mq9Error, match="no complete response within 1 s"):
+            download(url, CLOCK, allow_private=True, timeout_s=1)
+        server.result(30)

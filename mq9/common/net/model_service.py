@@ -30,8 +30,8 @@ import urllib3
 from mq9.common.base.backoff import pause_after
 from mq9.common.base.clock import Clock
 from mq9.common.files.json_depth import shallow
-from mq9.common.net.http_response import Head
 from mq9.common.net.model_health import ServiceError, ServiceHealth
+from mq9.common.net.retry_after import retry_after_s
 
 _ATTEMPTS_MAX: Final = 3  # An overloaded service gets more, until the deadline.
 _PAUSE_FIRST_S: Final = 0.1
@@ -206,8 +206,7 @@ class ModelService:
         failure = ServiceError(f"status {status} {http.client.responses.get(status, '')}")
         failure.status = status
         failure.is_transient = status in _TRANSIENT or status >= HTTPStatus.INTERNAL_SERVER_ERROR
-        fields = "\n".join(f"{name}: {value}" for name, value in response.headers.items())
-        failure.retry_after_s = Head(status, fields).retry_after_s(self._clock.real_ms() / 1000)
+        failure.retry_after_s = retry_after_s(response.headers, self._clock.real_ms() / 1000)
         with suppress(KeyError, ValueError):  # OpenAI and Azure have this more exact header.
             failure.retry_after_s = max(0.0, float(response.headers["retry-after-ms"]) / 1000)
         with suppress(msgspec.DecodeError, ValueError, LookupError, TypeError):

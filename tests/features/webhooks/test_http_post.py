@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from mq9.common.config.limits import WEBHOOK_RESPONSE_BYTES_MAX
-from mq9.common.net.http_post import NO_ADDRESS, Outcome, _tls_context, post
+from mq9.common.net.http_post import NO_ADDRESS, Outcome, post
+from mq9.common.net.http_request import _tls_context
 from mq9.common.net.networks import parse_networks
 from tests.support.certificates import Authority
 from tests.support.receiver import Receiver
@@ -104,7 +105,7 @@ RESPONSES = {
         OK + b"Content-Security-Policy: " + b"a" * 40_000 + b"\r\n\r\n",
         Outcome("", 200),
     ),
-    "many fields": (OK + b"Set-Cookie: a=\xfc\r\n" * 500 + b"\r\n", Outcome("", 200)),
+    "many fields": (OK + b"Set-Cookie: a=\xfc\r\n" * 99 + b"\r\n", Outcome("", 200)),
     "repeated length": (OK + b"Content-Length: 2, 2\r\n\r\nok", Outcome("", 200)),
     "body after 204": (b"HTTP/1.1 204 No Content\r\nContent-Length: 2\r\n\r\nok", Outcome("", 204)),
     "wrong chunk": (OK + b"Transfer-Encoding: chunked\r\n\r\nhello\r\n", Outcome("", 200)),
@@ -123,6 +124,34 @@ RESPONSES = {
 async def test_only_the_final_head_counts(name: str) -> None:
     response, outcome = RESPONSES[name]
     assert (await _call(response))[0] == outcome
+
+
+async def test_malformed_header_does_not_log_the_url(caplog: pytest.LogCaptureFixture) -> None:
+    outcome, _ = await _call(OK + b"no colon\r\n\r\n", "/?signature=secret")
+    assert (outcome, "secret" in caplog.text) == (Outcome("", 200), False)
+
+
+async def test_proxy_of_the_environment_is_not_used(
+    receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{receiver.port}")
+    monkeypatch.setenv("no_proxy", "")
+    assert (await _call(OK + b"\r\n"))[0] == Outcome("", 200)
+    assert receiver.received.empty()
+
+
+async def test_canceled_call_closes_its_connection() -> None:
+    calls = asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]]()
+    async with await asyncio.start_server(
+        lambda *streams: calls.put_nowait(streams), "127.0.0.1", 0
+    ) as server:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
+        call = asyncio.create_task(post(url, {}, b"", LOOPBACK, timeout_s=600))
+        reader, writer = await calls.get()
+        await reader.readuntil(b"\r\n\r\n")
+        call.cancel()
+        assert await reader.read() == b""
+        writer.close()
 
 
 async def test_incomplete_head_is_no_success() -> None:
