@@ -13,6 +13,7 @@ import logging
 import struct
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from compression import zstd
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
@@ -20,7 +21,6 @@ from itertools import accumulate, chain, islice
 from typing import Final, NamedTuple, Protocol
 
 import msgspec
-import zstandard
 
 from broker_node.base.callbacks import ignore_result
 from broker_node.storage.downloads import Downloads, OnLoaded
@@ -142,7 +142,8 @@ def digest_of(data: bytes) -> bytes:
 def pack_content(mailbox: int, tier: int, ranges: tuple[int, ...], records: list[bytes]) -> bytes:
     """Compress the payloads of MESSAGE rows. `ranges` are their ids, as in a `Block`."""
     content = _Content(VERSION, mailbox, tier, ranges, tuple(map(len, records)), b"".join(records))
-    return zstandard.ZstdCompressor().compress(msgspec.msgpack.encode(content))
+    # One call writes the size into the frame, which `unpack_content` requires.
+    return zstd.compress(msgspec.msgpack.encode(content))
 
 
 def unpack_content(data: bytes, block: Block) -> Content:
@@ -151,11 +152,17 @@ def unpack_content(data: bytes, block: Block) -> Content:
     if digest_of(data) != block.digest:
         raise error("DATA_DAMAGED", reason=f"{name} has the wrong checksum")
     try:
-        size = zstandard.frame_content_size(data)
-        if not 0 <= size <= ARCHIVE_CONTENT_BYTES_MAX:
-            raise error("DATA_DAMAGED", reason=f"{name} has {size} bytes after decompression")
-        content = _contents.decode(zstandard.ZstdDecompressor().decompress(data))
-    except (zstandard.ZstdError, msgspec.MsgspecError) as failure:
+        size = zstd.get_frame_info(data).decompressed_size
+        if size is None or size > ARCHIVE_CONTENT_BYTES_MAX:
+            reason = f"{name} has {size or 'an unknown number of'} bytes after decompression"
+            raise error("DATA_DAMAGED", reason=reason)
+        # Unlike `zstd.decompress`, this reads no further frame, whose size nobody has checked.
+        decompressor = zstd.ZstdDecompressor()
+        packed = decompressor.decompress(data, max_length=size + 1)
+        if not decompressor.eof:
+            raise error("DATA_DAMAGED", reason=f"{name} does not have the size that it states")
+        content = _contents.decode(packed)
+    except (zstd.ZstdError, msgspec.MsgspecError) as failure:
         raise error("DATA_DAMAGED", reason=f"{name}: {failure}") from None
     if content.version != VERSION:
         raise error("DATA_DAMAGED", reason=f"{name} has version {content.version}")
