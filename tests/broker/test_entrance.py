@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 import mq9
 from broker_node.clients.arrival import NO_HEADER, UNEXPECTED_HEADER
 from broker_node.clients.connection import Timing
+from mq9.common.config.features import FEATURE_LEVEL
 from mq9.common.config.settings import resolve
 from mq9.nats.seeds import encoded
 from tests.broker.conftest import Host
@@ -145,7 +146,9 @@ def test_header_precedes_websocket(
 
     async def log_in(plain: socket.socket) -> None:
         async with websockets.connect(url, sock=plain, ssl=context) as client:
-            assert f'"client_ip":"{address}"' in await client.recv(decode=True)
+            info = await client.recv(decode=True)
+            assert f'"client_ip":"{address}"' in info
+            assert f'"mq9_level":{FEATURE_LEVEL},' in info
             await client.send(b'CONNECT {"verbose":false}\r\nPING\r\n')
             assert reply in await client.recv(decode=True)
 
@@ -170,6 +173,7 @@ def test_header_may_wait_for_the_first_bytes_of_the_client(
     hosted.server.clients.info["connect_urls"] = ["other:4222"]
     client = dial(hosted.port, "plain")
     assert "connect_urls" not in client.info
+    assert client.info["mq9_level"] == FEATURE_LEVEL
     assert not hosted.server.clients.sessions
     for piece in (V1[:9], V1[9:]):
         client.send(piece)

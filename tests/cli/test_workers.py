@@ -10,6 +10,7 @@ import sys
 from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -18,10 +19,12 @@ from jwt.algorithms import ECAlgorithm
 import mq9
 from broker_node.storage.lmdb_store import LmdbStore
 from mq9.cli.common import exits
+from mq9.common.config.features import FEATURE_LEVEL
 from tests.cli.conftest import COMMAND, Cli, environment
 from tests.support.certificates import Authority, SecretVolume
 from tests.support.ports import free_ports, prepare_cluster
 from tests.support.process import Process, open_pidfd
+from tests.support.raw import RawClient
 
 BOXES = [f"box{number}" for number in range(8)]  # on both workers
 
@@ -37,6 +40,9 @@ def check(server: Process) -> str:
     processes = children(server.pid)
     assert len(processes) == 3, "two workers and a meta node"
     assert not [pid for pid in processes if b"s3cret" in Path(f"/proc/{pid}/cmdline").read_bytes()]
+    address = urlsplit(url[1])
+    with RawClient(str(address.hostname), int(address.port or 0)) as raw:
+        assert raw.info["mq9_level"] == FEATURE_LEVEL
     assert Cli(url[1])("mailbox", "ls").code == exits.NOT_ALLOWED
     cli = Cli(url[1].replace("//", "//s3cret@"))
     for box in BOXES:
