@@ -16,12 +16,11 @@ from enum import Enum, auto
 from typing import Final
 from urllib.parse import quote_from_bytes
 
-from mq9.common.config import editions
 from mq9.protocol.broker_headers import OF_PLACES, SOURCE
 from mq9.protocol.headers import CONVERTED_SPACE, lines
 
-# The clients of mq9 read UTF-8. They end their inbox like this since release 0.6, and earlier ones
-# are known by their default names.
+# The clients of mq9 read UTF-8. They end their inbox like this, and the oldest ones are known by
+# their default names.
 OWN_INBOX_END: Final = b"-move.*"
 OWN_CLIENT_NAMES: Final = frozenset(
     f"mq9-{language}" for language in ("python", "js", "go", "java", "rust", "csharp")
@@ -65,14 +64,12 @@ class Encoded(Enum):
     ALL = auto()  # Also identifiers, and the application headers of other NATS clients.
 
 
-def encoded_for(language: str, version: str, edition: str) -> Encoded:
+def encoded_for(language: str, version: str) -> Encoded:
     """Return what the client with this `lang` and `version` needs encoded."""
     if language == _STRICT_LANGUAGE:
         return Encoded.ALL
     if language == "python3" and _ASCII_NATS_PY.match(version):
         return Encoded.OF_BROKER
-    if not editions.has(editions.ASCII_HEADERS, edition):
-        return Encoded.NOTHING
     # A client without `lang` is no stock client, and may rely on the ASCII of the NATS protocol.
     may_need_ascii = not language or language in _DOTNET_LANGUAGES
     return Encoded.OF_BROKER if may_need_ascii else Encoded.NAMES

@@ -17,12 +17,11 @@ parts. It is also their `ClusterView` (view.py). Its life has these steps:
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from broker_node.access.outages import policy_outages
-from broker_node.access.rules.grants import has_name_prefix
 from broker_node.base.callbacks import Done
 from broker_node.base.ticks import aligned_delay_s
 from broker_node.cluster.discovery.coordinator import DiscoveryCoordinator
@@ -51,19 +50,8 @@ from broker_node.storage.pause import BackupPauses
 from meta_service.api.slow_brokers import slow_text
 from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.api.v1.peer_pb2 import ENOUGH_ROOM, PeerBatch, PeerHello, Standing
-from mq9.access.lines import Line, read_line
-from mq9.access.tenants import EXACT
 from mq9.common.config.features import (
-    ACCESS_DOCUMENT,
     ALLOWED_KINDS,
-    CONTENT_POLICY,
-    EXACT_NAMES,
-    GUARDS,
-    LINE_COMMENTS,
-    QUOTED_GROUPS,
-    SIGNED_CARDS,
-    TENANTS,
-    TOPICS,
 )
 from mq9.common.config.settings import WILDCARDS, check_cluster, host_port
 from mq9.common.files.text_files import lines_of
@@ -80,41 +68,6 @@ log = logging.getLogger("mq9.cluster")
 
 NOTICE_S: Final = 0.1  # brokers that stop at the same time learn of each other within this time
 SETTLE_S: Final = 1.0  # time for the last acknowledgements of replicas when a broker stops
-
-
-def _levels_of(document: str, stored: str) -> Iterator[tuple[int, str]]:
-    """Yield the feature levels that an access document needs, each with the start of its error.
-
-    An older broker would reject the document, or ignore some lines. `stored` is the document that
-    is in force.
-    """
-    yield ACCESS_DOCUMENT, "access control needs"
-    lines = [read_line(line) for line in lines_of(document)]
-    kinds = {line.kind for line in lines}
-    if kinds & {"check", "pattern"}:
-        yield CONTENT_POLICY, "the content policy needs"
-    checks = Checks(lines_of(document))
-    if checks.guards:
-        yield GUARDS, "a guard needs"
-    if checks.has_exemptions:
-        yield ALLOWED_KINDS, "KIND=allow and guard=$none need"
-    if "example" in kinds or checks.has_phone_or_ssn:
-        yield TOPICS, "examples, and the kinds phone and ssn, need"
-    if kinds & {"trust", "require"}:
-        yield SIGNED_CARDS, "signed cards need"
-    if "tenant" in kinds or any(has_name_prefix(line.text) for line in lines):
-        yield TENANTS, "tenants, and grants such as $js.acme_*, need"
-    if any(line.kind == "tenant" and EXACT in line.words for line in lines):
-        yield EXACT_NAMES, f"{EXACT} needs"
-    yield from _levels_of_new_syntax(lines, stored)
-
-
-def _levels_of_new_syntax(lines: list[Line], stored: str) -> Iterator[tuple[int, str]]:
-    """Yield the levels for syntax that older brokers read differently, unless it is in force."""
-    if any(line.kind and line.comment not in stored for line in lines):
-        yield LINE_COMMENTS, "a comment at the end of a line needs"
-    if any(line.has_quoted_group and line.text not in stored for line in lines):
-        yield QUOTED_GROUPS, "the name of a group in quotes needs"
 
 
 class ClusterEvents(Protocol):
@@ -495,11 +448,9 @@ class ClusterNode:
 
     def _change_access(self, document: str, previous: bytes, done: Done) -> None:
         """Store a new access document. Raises UNAVAILABLE if a broker is too old for it."""
-        stored = self.session.config.access if self.session.config is not None else ""
-        for level, feature_needs in _levels_of(document, stored):
-            if self.feature_level < level:
-                reason = f"{feature_needs} the newest release on all brokers"
-                raise error("UNAVAILABLE", reason=reason)
+        if self.feature_level < ALLOWED_KINDS and Checks(lines_of(document)).has_exemptions:
+            reason = "KIND=allow and guard=$none need the newest release on all brokers"
+            raise error("UNAVAILABLE", reason=reason)
         change = meta.AccessChange(document=document, previous=previous)
         self.session.configure(meta.Configure(access=change), done)
 

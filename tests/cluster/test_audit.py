@@ -4,7 +4,6 @@ import pytest
 
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import unpack_audit_key
-from mq9.common.config.features import AUDIT
 from tests.cluster.audit_events import events
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
 from tests.mailbox.audit_events import DAY_S
@@ -72,21 +71,6 @@ def test_request_that_no_broker_serves_has_an_event() -> None:
         for each in events(cluster["a"], slot)
     ]
     assert [(each["mailbox"], each["result"]) for each in found] == [(box, "UNAVAILABLE")]
-    cluster.close()
-
-
-def test_log_begins_when_all_brokers_know_it() -> None:
-    """A replica of an older release has no table for the events, and would reject the whole entry."""
-    cluster = InProcessCluster("a", audit_retention_s=DAY_S)
-    box = cluster.address_at("a")
-    client = cluster["a"].client()
-    cluster["a"].feature_level = AUDIT - 1
-    client.command("MAILBOX.CREATE", {"name": box})
-    client.send(box, b"x")
-    assert cluster.store.scan(Table.AUDIT, b"", b"\xff", 1) == []
-    cluster["a"].feature_level = AUDIT
-    client.send(box, b"x")
-    assert [each["msg_ids"] for each in events(cluster["a"], cluster.slot(box))] == [[[2, 2]]]
     cluster.close()
 
 

@@ -14,7 +14,6 @@ from broker_node.cluster.routing.connection_moves import (
     REST_S,
     STEADY_S,
 )
-from mq9.common.config.features import CONNECTION_MOVES
 from mq9.common.config.limits import RECONNECT_S
 from mq9.nats import replies
 from mq9.nats.replies import Delivery
@@ -154,9 +153,6 @@ STAYING: dict[str, Callable[[Client], object]] = {
         client.inbox + b"other", b"", b"", b"", None
     ),
     "an agent without heartbeats": register,
-    "an earlier release": lambda client: setattr(
-        client.world.cluster["a"], "feature_level", CONNECTION_MOVES - 1
-    ),
     "a full broker": lambda client: [Client(client.world, "b") for _ in range(CLIENTS_SLACK + 2)],
     "a broker that is cut off": lambda client: setattr(
         client.world.managers["b"], "is_rejecting_new", True

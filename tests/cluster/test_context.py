@@ -10,7 +10,6 @@ from typing import Any, Final
 import pytest
 
 from broker_node.access.rules.principal import Identity, Principal
-from mq9.common.config.features import CONTEXT
 from mq9.common.config.limits import FORWARD_WAIT_S
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.cluster.in_process_cluster import InProcessCluster
@@ -330,12 +329,3 @@ def test_message_is_rejected_while_its_session_has_no_leader(pair: Pair) -> None
     pair.cluster.advance(FORWARD_WAIT_S + 2)
     assert [pair.client.decode(reply).get("code") for reply in replies] == ["UNAVAILABLE"] * 5
     assert pair.contexts() == []
-
-
-def test_context_needs_the_newest_release_on_all_brokers(pair: Pair) -> None:
-    for broker in pair.cluster.brokers.values():
-        broker.feature_level = CONTEXT - 1
-    assert (
-        "newest release"
-        in pair.client.send(pair.box, b"x", session=pair.session, context=1024)["error"]
-    )

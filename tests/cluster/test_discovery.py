@@ -11,7 +11,6 @@ import pytest
 from broker_node.registry.clients import MailboxOwner
 from broker_node.storage.interface import Batch, Table
 from meta_service.api.v1 import peer_pb2 as wire
-from mq9.common.config.features import OWNER_BATCHES
 from mq9.errors import Mq9Error, NotFound, RequestError
 from mq9.protocol.address import hash_token
 from tests.cluster.discovery_cluster import SLOTS, DiscoveryCluster
@@ -172,7 +171,7 @@ def test_page_beyond_the_depth_limit_is_rejected_everywhere(nodes: DiscoveryClus
     query = {"text": "sells", "page": 1_000_000, "limit": 1000}
     with pytest.raises(RequestError, match="use filters"):
         nodes["a"].discover(**query)
-    # A broker of an older release does not check the page before it asks the others.
+    # The other brokers check the page too.
     replies: list[wire.Discovered] = []
     request = wire.Discover(
         kind=wire.Discover.RANK, body=msgspec.json.encode(query), needed=10**9, depth=10**9
@@ -382,14 +381,10 @@ def register_owners(nodes: DiscoveryCluster, count: int) -> list[bytes | None]:
     return [hash_token(token.encode()) for token in tokens]
 
 
-@pytest.mark.parametrize(("level", "requests"), [(OWNER_BATCHES, 1), (OWNER_BATCHES - 1, 9)])
-def test_lookups_of_one_iteration_share_a_request(
-    nodes: DiscoveryCluster, level: int, requests: int
-) -> None:
+def test_lookups_of_one_iteration_share_a_request(nodes: DiscoveryCluster) -> None:
     hashes = register_owners(nodes, 6)
-    nodes["a"].feature_level = level
     addresses = ["nowhere", *(f"box.{number}" for number in range(6)), "elsewhere", "box.0"]
-    assert find_owners(nodes, addresses) == ([None, *hashes, None, hashes[0]], requests)
+    assert find_owners(nodes, addresses) == ([None, *hashes, None, hashes[0]], 1)
 
 
 def test_corrupt_registration_hides_no_other_owner(nodes: DiscoveryCluster) -> None:

@@ -9,11 +9,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from broker_node.cluster.discovery.responder import DiscoveryResponder, Reply
 from broker_node.registry.agents import SELECTION_KEPT_MIN
 from broker_node.registry.clients import Registrant
 from broker_node.registry.visibility import PUBLIC, Patterns, Rule, Visibility
-from meta_service.api.v1 import peer_pb2 as wire
 from tests.cluster.discovery_cluster import SLOTS, DiscoveryCluster
 from tests.registry.broker import RegistryBroker, WordModel, memory_opener
 
@@ -111,30 +109,3 @@ def test_signer_belongs_to_one_version_and_to_present_trust(nodes: DiscoveryClus
     assert not search(nodes, PUBLIC, verified=True, version=1)["agents"]
     trusted.clear()
     assert search(nodes, PUBLIC, verified=True)["total"] == 0
-
-
-class OlderResponder(DiscoveryResponder):
-    """It lists all agents, each of which claims to be verified."""
-
-    def process(self, request: wire.Discover, reply: Reply) -> None:
-        def on_reply(found: wire.Discovered) -> None:
-            found.knows_sight = False
-            found.items[:] = [
-                item.replace(b'"verified":false', b'"verified":true') for item in found.items
-            ]
-            reply(found)
-
-        request.sight, request.body = b"", b"{}"
-        super().process(request, on_reply)
-
-
-def test_older_broker_reveals_and_verifies_nothing(nodes: DiscoveryCluster) -> None:
-    nodes.register_all(bodies("hidden", 15, 2))
-    nodes["b"].coordinator.responder = OlderResponder(nodes["b"].registry, lambda: True)
-    for reply in (
-        search(nodes),
-        search(nodes, PUBLIC, verified=True),
-        search(nodes, PUBLIC, owner="ann"),
-    ):
-        assert (reply["agents"], reply["total"], reply["partial"]) == ([], 0, True)
-    assert [agent["verified"] for agent in search(nodes, PUBLIC)["agents"]] == [False] * 15

@@ -120,7 +120,7 @@ def test_broker_with_older_rights_gets_no_promise() -> None:
     assert time_until(world, lambda: not serving(world)) < 1.2
 
 
-def test_brokers_of_an_older_release_are_not_asked() -> None:
+def test_no_promises_at_a_low_recorded_level() -> None:
     world = started()
     world.view.config.feature_level = 6
     world.command(rules.configure, meta.Configure())

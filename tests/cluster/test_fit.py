@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from broker_node.registry.fit.query import Fit, FitQuery
-from mq9.common.config.features import ROUTING
 from mq9.errors import Mq9Error
 from tests.cluster.discovery_cluster import DiscoveryCluster, Member
 
@@ -54,9 +53,7 @@ def test_cluster_embeds_a_description_once(nodes: DiscoveryCluster) -> None:
     assert [each for member in nodes.members.values() for each in member.words.texts] == [text]
 
 
-@pytest.mark.parametrize("level", [ROUTING - 1, ROUTING])
-def test_missing_slot_gives_no_partial_answer(nodes: DiscoveryCluster, level: int) -> None:
-    nodes["a"].feature_level = level
+def test_missing_slot_gives_no_partial_answer(nodes: DiscoveryCluster) -> None:
     assert names(fit(nodes["a"], REFUND)) == EQUAL
     assert names(fit(nodes["a"], "bake pizza")) == set()
     nodes.kill("c")

@@ -13,7 +13,7 @@ from broker_node.cluster.replication.leader import (
     Leader,
 )
 from broker_node.cluster.replication.shard_log import ShardLog, decode_rows, encode
-from broker_node.cluster.replication.snapshot import SnapshotTransfer
+from broker_node.cluster.replication.snapshot import SnapshotKind, SnapshotTransfer
 from broker_node.storage.interface import TABLE_COUNT, Batch, Table
 from broker_node.storage.layout import FORMAT_KEY, sequence_key
 from broker_node.storage.records import with_checksum
@@ -234,13 +234,16 @@ def test_snapshot_does_not_contain_corrupt_records() -> None:
     for key in KEYS[:3]:
         batch.put(Table.MESSAGE, key, with_checksum(key, b"x"))
     host.store.commit(batch)
-    rows = decode_rows(SnapshotTransfer(1, 1, ShardLog(host.store, SHARD), 0).next_part().rows)
+    log = ShardLog(host.store, SHARD)
+    transfer = SnapshotTransfer(1, 1, log, 0, kind=SnapshotKind.SPANS)
+    transfer.next_part()
+    rows = decode_rows(transfer.with_rows().rows)
     assert list(rows[Table.MESSAGE]) == KEYS[:3]
     batch = Batch()
     batch.put(Table.MESSAGE, KEYS[1], with_checksum(KEYS[1], b"x")[:-1] + b"y")
     host.store.commit(batch)
     with pytest.raises(Mq9Error, match="fails its checksum"):
-        SnapshotTransfer(1, 1, ShardLog(host.store, SHARD), 0).next_part()
+        SnapshotTransfer(1, 1, log, 0, kind=SnapshotKind.SPANS).next_part()
 
 
 def test_leader_reports_its_corruption_and_repairs_no_replica() -> None:

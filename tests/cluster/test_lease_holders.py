@@ -4,12 +4,14 @@ from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
 
+import msgspec
 import pytest
 
 from broker_node.commands.feeds import FeedFetch
-from broker_node.core import ALL_TIERS
+from broker_node.core import ALL_TIERS, verified_payload, with_checksum
 from broker_node.dispatch.port import MailboxReader, Port
-from mq9.common.config.features import LEASE_HOLDERS
+from broker_node.mailbox.state.delivery import StoredDelivery
+from broker_node.storage.interface import Batch, Table
 from mq9.common.config.limits import RECONNECT_S
 from tests.cluster.in_process_cluster import SLOTS, ClusterBroker, InProcessCluster
 from tests.cluster.in_process_steps import fetch
@@ -186,17 +188,19 @@ def test_ordinary_lease_keeps_its_order_and_its_owner(scene: Scene) -> None:
     assert [each["payload"] for each in fetch(worker, "box")] == ["low"]
 
 
-@pytest.mark.parametrize("has_upgraded", [False, True])
-def test_lease_from_an_upgrade(scene: Scene, has_upgraded: bool) -> None:
-    """A broker of the previous release could not answer the next leader."""
-    for broker in scene.brokers.values():
-        broker.feature_level = LEASE_HOLDERS - 1
+def test_stored_lease_without_its_connection(scene: Scene) -> None:
+    """Earlier releases have stored no tenure, so the worker only gets the time to reconnect."""
     scene.lease("fenced")
-    for broker in scene.brokers.values():
-        broker.feature_level += has_upgraded
-    scene.change_leader("stop", "b")
+    scene.remove_leader(0)
+    [(key, value)] = scene.store.scan(Table.DELIVERY, b"", b"\xff", 9)
+    row = msgspec.msgpack.decode(verified_payload(key, value), type=StoredDelivery)
+    assert row.tenure is not None
+    row.tenure, batch = None, Batch()
+    batch.put(Table.DELIVERY, key, with_checksum(key, msgspec.msgpack.encode(row)))
+    scene.store.commit(batch)
+    scene.elect(0, "b")
     assert not scene.has_returned()
-    assert scene.has_returned(RECONNECT_S) != has_upgraded
+    assert scene.has_returned(RECONNECT_S)
 
 
 @pytest.mark.parametrize("leader", "bc")

@@ -9,7 +9,6 @@ import pytest
 from broker_node.cluster.replication.shard_commit import outcome_unknown
 from broker_node.cluster.routing.envelopes import read_forwards
 from broker_node.storage.commit import complete
-from mq9.common.config.features import SHARDS
 from mq9.nats.frames import Publish
 from mq9.testing.broker import InProcessClient, header_block
 from tests.cluster.audit_events import events
@@ -318,15 +317,11 @@ def boxes_in(cluster: InProcessCluster, client: InProcessClient, slots: range) -
     return [by_slot[slot] for slot in slots]
 
 
-@pytest.mark.parametrize(("level", "rows"), [(SHARDS, [6]), (SHARDS - 1, [1] * 6)])
-def test_clients_share_a_row_and_get_their_own_replies(level: int, rows: list[int]) -> None:
+def test_clients_share_a_row_and_get_their_own_replies() -> None:
     """The fourth message is a duplicate, so the others after it have replies of their own."""
-    cluster = InProcessCluster("abc", shards=THIRDS if level == SHARDS else None)
-    cluster["a"].feature_level = level
+    cluster = InProcessCluster("abc", shards=THIRDS)
     clients, leader = [cluster["a"].client() for _ in range(3)], cluster["b"]
-    boxes = boxes_in(
-        cluster, cluster["a"].client(), range(4, 6) if level == SHARDS else range(1, 5, 3)
-    )
+    boxes = boxes_in(cluster, cluster["a"].client(), range(4, 6))
     seen: list[int] = []
 
     def on_batch(link: Any, batch: Any) -> None:
@@ -343,7 +338,7 @@ def test_clients_share_a_row_and_get_their_own_replies(level: int, rows: list[in
             [(box, header_block(msg_id=each), b"x") for box, each in zip(boxes, ids, strict=True)],
         )
     cluster.run()
-    assert ([results(client, 2) for client in clients], seen) == ([[2, 2], [3, 2], [4, 3]], rows)
+    assert ([results(client, 2) for client in clients], seen) == ([[2, 2], [3, 2], [4, 3]], [6])
     cluster.close()
 
 

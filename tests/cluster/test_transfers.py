@@ -5,11 +5,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
 
-import msgspec
 import pytest
 
-from broker_node.cluster.routing.mailbox_router import OLD_DEAD_LETTER
-from broker_node.commands.forwardable import InternalRequest
 from broker_node.mailbox.model import Transfer
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import Direction, unpack_transfer_key
@@ -242,7 +239,7 @@ def test_order_stays_across_merges_and_splits(
     )
 
 
-# --- Dead letters, and older brokers --------------------------------------------------------------------------------
+# --- Dead letters ---------------------------------------------------------------------------------
 
 
 def make_dead_letter(exchange: Exchange) -> tuple[str, str, Callable[[], None]]:
@@ -263,22 +260,6 @@ def make_dead_letter(exchange: Exchange) -> tuple[str, str, Callable[[], None]]:
     return source, dead, fetch_nothing
 
 
-def test_dead_letters_wait_until_all_brokers_are_upgraded(exchange: Exchange) -> None:
-    source, dead, fetch = make_dead_letter(exchange)
-    for broker in exchange.cluster.brokers.values():
-        broker.feature_level = 1
-    for _ in range(3):
-        fetch()
-        exchange.cluster.advance(RETRY_S)
-        assert exchange.stored() == Counter({(source, "poison"): 1})
-        assert not exchange.cluster.store.keys(Table.TRANSFER, b"", b"\xff" * 20, 1)
-    for broker in exchange.cluster.brokers.values():
-        broker.feature_level = 2
-    fetch()
-    exchange.cluster.run()
-    assert exchange.stored() == Counter({(dead, "poison"): 1})
-
-
 def test_removed_dead_letter_mailbox_is_created_again(exchange: Exchange) -> None:
     _, dead, fetch = make_dead_letter(exchange)
     exchange.client.command(f"MAILBOX.REMOVE.{dead}")
@@ -286,21 +267,3 @@ def test_removed_dead_letter_mailbox_is_created_again(exchange: Exchange) -> Non
     exchange.cluster.run()
     assert exchange.stored() == Counter({(dead, "poison"): 1})
     assert exchange.client.command(f"MAILBOX.INFO.{dead}")["desc"] == "dead letters"
-
-
-def test_broker_of_the_previous_release_keeps_its_dead_letter(exchange: Exchange) -> None:
-    """It gets an error that lets it repeat the request later."""
-    _, target = other_slot(exchange, same_broker=False)
-    results: list[Mq9Error | None] = []
-    letter = msgspec.msgpack.encode((target.encode(), 2, b"dead-1-1-1", b"", b"", b"", b"poison"))
-    for name in "abc":
-        request = InternalRequest(
-            OLD_DEAD_LETTER,
-            letter,
-            lambda failure, _: results.append(failure),
-            exchange.cluster.slot(target),
-        )
-        exchange.cluster[name].router.forwarder.forward(request)
-    exchange.cluster.run()
-    assert [failure.code for failure in results if failure is not None] == ["UNAVAILABLE"] * 3
-    assert not exchange.stored()

@@ -7,10 +7,8 @@ from typing import Any
 
 import pytest
 
-from broker_node.cluster.routing.envelopes import Forward, read_forwards
 from broker_node.cluster.routing.relayed_windows import REPEATS_MAX, ROUND_S
 from broker_node.commands.windows import CREDIT_BYTES
-from mq9.common.config.features import OPEN_WINDOWS
 from mq9.testing.broker import InProcessClient, header_block
 from tests.cluster.audit_events import events
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
@@ -182,27 +180,9 @@ def test_a_client_that_has_unsubscribed_loses_no_message(cluster: InProcessClust
     ]
 
 
-def test_windows_need_the_new_release_on_all_brokers(cluster: InProcessCluster) -> None:
-    boxes = cluster.address_at("a"), cluster.address_at("b")
-    client = cluster["a"].client()
-    for box in boxes:
-        client.command("MAILBOX.CREATE", {"name": box})
-    for broker in cluster.brokers.values():
-        broker.feature_level = 2
-    for box in boxes:
-        reply = client.command(f"MSG.FETCH.{box}", {"group_name": "g", "config": {"window": 1}})
-        assert reply["code"] == "INVALID_REQUEST"
-        assert "newest release" in reply["error"]
-
-
-@pytest.mark.parametrize(
-    ("level", "size"), [(OPEN_WINDOWS - 1, 1), (OPEN_WINDOWS, 1), (OPEN_WINDOWS, CREDIT_BYTES)]
-)
-def test_tasks_during_a_slow_commit_have_one_attempt(
-    cluster: InProcessCluster, level: int, size: int
-) -> None:
+@pytest.mark.parametrize("size", [1, CREDIT_BYTES])
+def test_tasks_during_a_slow_commit_have_one_attempt(cluster: InProcessCluster, size: int) -> None:
     """The request of the other broker must not end while messages wait for their commit."""
-    cluster["b"].feature_level = level
     box = cluster.address_at("b")
     client, sender = cluster["a"].client(), cluster["b"].client()
     sender.command("MAILBOX.CREATE", {"name": box})
@@ -218,14 +198,10 @@ def test_tasks_during_a_slow_commit_have_one_attempt(
     assert [b"mq9-attempt: 1\r\n" in header for header, _ in client.replies(reply)] == [True, True]
 
 
-@pytest.mark.parametrize("level", [3, 4])
 @pytest.mark.parametrize("payload", [b"", b"+ACK", b"-NAK", b"+WPI", b"+TERM"])
-def test_an_outcome_without_a_reply_subject_ends(
-    cluster: InProcessCluster, payload: bytes, level: int
-) -> None:
+def test_an_outcome_without_a_reply_subject_ends(cluster: InProcessCluster, payload: bytes) -> None:
     box = cluster.address_at("b")
     client, forwarder = cluster["a"].client(), cluster["a"].router.forwarder
-    cluster["a"].feature_level = level
     client.command("MAILBOX.CREATE", {"name": box})
     client.send(box, b"one")
     reply = open_window(client, box)
@@ -235,23 +211,6 @@ def test_an_outcome_without_a_reply_subject_ends(
     repeat(cluster, client, box, reply, 0)
     assert (forwarder.in_flight, forwarder.bytes) == (0, 0)
     assert {subject for subject, _, _ in client.received} == {reply}
-
-
-def test_leader_of_level_3_is_asked_to_reply_to_outcomes(cluster: InProcessCluster) -> None:
-    """It sends none otherwise."""
-    rows: list[Forward] = []
-    cluster["b"].links.on_batch = lambda _, batch: rows.extend(
-        row for each in batch.forwards for row in read_forwards(each)
-    )
-    client, subject = (
-        cluster["a"].client(),
-        f"$mq9.AI.MSG.DONE.{cluster.address_at('b')}.1-1".encode(),
-    )
-    for cluster["a"].feature_level in (3, 4):
-        cluster["a"].broker.on_command(client, subject, b"", b"", b"")
-        cluster.run()
-    assert [bool(row.reply) for row in rows] == [True, False]
-    cluster.network.cut("a", "b")
 
 
 def test_a_window_fails_that_another_connection_repeats(cluster: InProcessCluster) -> None:
@@ -314,17 +273,6 @@ class Worker:
             f"MSG.FETCH.{self.box}", {"group_name": "g", "config": {"max_wait_ms": 0}}
         )
         return [(each["msg_id"], each["deliveries"]) for each in reply["messages"]]
-
-
-def test_window_stays_open_after_the_upgrade(cluster: InProcessCluster) -> None:
-    cluster["a"].feature_level = cluster["b"].feature_level = OPEN_WINDOWS - 1
-    worker = Worker(cluster)
-    assert ([worker.gets(b"x") for _ in range(2)], worker.forwarder.forwarded) == ([[1], [2]], 3)
-    cluster["b"].feature_level = OPEN_WINDOWS  # the other broker learns it later
-    assert ([worker.gets(b"x") for _ in range(3)], worker.forwarder.forwarded) == (
-        [[3], [4], [5]],
-        4,
-    )
 
 
 def test_window_gets_no_more_than_its_credit_at_once(cluster: InProcessCluster) -> None:

@@ -35,7 +35,7 @@ from broker_node.cluster.discovery.responder import DiscoveryResponder, Replies
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.registry.clients import NOBODY, Registrant
 from broker_node.registry.discovery import OnReply
-from broker_node.registry.fit.by_discover import fit_in_order, fit_with_older_brokers
+from broker_node.registry.fit.by_discover import fit_in_order
 from broker_node.registry.fit.query import Fit, FitQuery, OnFit
 from broker_node.registry.paging import RankingCache
 from broker_node.registry.registry import Registry
@@ -45,7 +45,6 @@ from broker_node.registry.visibility import PUBLIC, Visibility
 from broker_node.storage.layout import slot_of
 from meta_service.api.v1 import peer_pb2 as wire
 from mq9.common.base.clock import Clock
-from mq9.common.config.features import ROUTING
 from mq9.common.config.limits import DISCOVER_GATHER_S
 from mq9.errors import Mq9Error, NotFound, error, from_reply
 
@@ -115,13 +114,6 @@ class DiscoveryCoordinator:
         query = self.registry.with_settings(query)
         if query.min_confidence == 0:
             fit_in_order(self.discover, query, done)
-        elif self.view.feature_level < ROUTING:
-            fit_with_older_brokers(
-                self.discover,
-                query,
-                done,
-                has_default_model=self.registry.background.has_default_model,
-            )
         else:
             ClusterFit(self, query, done).begin()
 

@@ -18,7 +18,6 @@ from broker_node.cluster.view import ClusterView
 from broker_node.registry.clients import MailboxOwner, OnMailboxOwner
 from meta_service.api.v1 import peer_pb2 as wire
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import OWNER_BATCHES
 
 log = logging.getLogger("mq9.registry")
 
@@ -51,7 +50,7 @@ class OwnerLookups:
     ) -> None:
         """Queue the lookup of an address. See `Registry.find_mailbox_owner`."""
         self._waiting.append(_Lookup(address, done, on_unknown))
-        if len(self._waiting) >= BATCH_MAX or self._view.feature_level < OWNER_BATCHES:
+        if len(self._waiting) >= BATCH_MAX:
             self.flush()
         elif len(self._waiting) == 1:
             self._hooks.call_soon(self.flush)
@@ -100,10 +99,9 @@ def _first_owners(replies: list[wire.Discovered]) -> dict[int, MailboxOwner]:
     owners: dict[int, MailboxOwner] = {}
     for reply in replies:
         # An OWNER reply has the positions in `sizes`, the owner hashes in `items`, and the accounts
-        # in `names`. Older brokers get one address, and omit positions and orders.
-        positions, orders = reply.sizes or [0], reply.orders or [0]
+        # in `names`.
         for position, owner_hash, account, order in zip(
-            positions, reply.items, reply.names, orders, strict=False
+            reply.sizes, reply.items, reply.names, reply.orders, strict=True
         ):
             if position not in owners or order < owners[position].order:
                 owners[position] = MailboxOwner(owner_hash, account, order)

@@ -30,28 +30,9 @@ if TYPE_CHECKING:
 
 KEYWORD: Final = "keyword"
 
-_encoder: Final = msgspec.json.Encoder()
-
 
 def _pack_visibility(visibility: Visibility) -> bytes:
     return b"" if visibility is PUBLIC else msgspec.msgpack.encode(visibility)
-
-
-def _is_usable(reply: wire.Discovered, params: DiscoverParams) -> bool:
-    """Return False if an older broker has ignored a restriction, and so may reveal agents."""
-    if reply.knows_sight:
-        return True
-    return not (params.visibility.rules or params.owner or params.verified)
-
-
-def _unverified(item: bytes) -> bytes:
-    """Mark an agent from an older broker as unverified.
-
-    Such a broker returns `verified` and `signer` as the agent itself has written them.
-    """
-    if not item:
-        return item
-    return _encoder.encode({**msgspec.json.decode(item), "verified": False, "signer": ""})
 
 
 class DiscoverQuery:
@@ -113,13 +94,11 @@ class DiscoverQuery:
         coordinator.request_from_all(request, self._on_frequencies)
 
     def _on_frequencies(self, replies: Replies) -> None:
-        usable = [
-            reply for reply in replies if reply is not None and _is_usable(reply, self._params)
-        ]
         self._frequencies = merge_frequencies(
             [
                 Frequencies(reply.documents, tuple(reply.frequencies), tuple(reply.lengths))
-                for reply in usable
+                for reply in replies
+                if reply is not None
             ]
         )
         self._on_prepared()
@@ -179,11 +158,8 @@ class DiscoverQuery:
                 continue
             if reply.error:
                 self._failure = from_reply(reply.error, reply.text)
-            elif _is_usable(reply, self._params):
-                self._shares[node] = yield from unpack_share(reply)
             else:
-                # Asking again would not help: count the slots as covered, but as partial.
-                self._shares[node] = ShardRanking(loading=True, slots=unpack_slots(reply.slots))
+                self._shares[node] = yield from unpack_share(reply)
         is_late = (
             self._coordinator.is_closed or self._coordinator.clock.monotonic_s() >= self._deadline_s
         )
@@ -250,9 +226,7 @@ class DiscoverQuery:
             sight=_pack_visibility(self._params.visibility),
             user=self._user,
         )
-        PageLoader(
-            self._coordinator, show, self._params, ranking.page(self._params), on_loaded
-        ).load()
+        PageLoader(self._coordinator, show, ranking.page(self._params), on_loaded).load()
 
     def _finish(self, failure: Mq9Error | None, reply: bytes) -> None:
         self._coordinator.queries_in_progress -= 1
@@ -271,7 +245,6 @@ class PageLoader:
         self,
         coordinator: DiscoveryCoordinator,
         show: wire.Discover,
-        params: DiscoverParams,
         hits: Sequence[tuple[AgentRef, float]],
         done: Callable[[list[bytes], bool], None],
     ) -> None:
@@ -281,7 +254,6 @@ class PageLoader:
         """
         self._coordinator = coordinator
         self._show = show
-        self._params = params
         self._hits = hits
         self._done = done
         self._full: dict[str, Item] = {}
@@ -331,12 +303,7 @@ class PageLoader:
     ) -> None:
         moved: list[str] = []  # These agents exist, but their slots have moved since the ranking.
         for ((_, brief), hits), reply in zip(groups, replies, strict=True):
-            if (
-                reply is None
-                or reply.error
-                or not reply.items
-                or not _is_usable(reply, self._params)
-            ):
+            if reply is None or reply.error or not reply.items:
                 self._lost.update(name for name, _ in hits)
                 continue
             loaded = self._brief if brief else self._full
@@ -345,7 +312,7 @@ class PageLoader:
                 if not item and self._coordinator.slot_of(name) not in slots:
                     moved.append(name)
                 else:
-                    loaded[name] = Item(item if reply.knows_sight else _unverified(item), size)
+                    loaded[name] = Item(item, size)
         coordinator = self._coordinator
         is_late = coordinator.is_closed or coordinator.clock.monotonic_s() >= self._deadline_s
         if moved and not is_late:

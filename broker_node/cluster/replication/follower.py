@@ -182,7 +182,7 @@ class Follower:
             offset=self.log.last,
             log_start=self.log.log_start,
             needs_snapshot=self.log.needs_snapshot or self.is_wiping,
-            knows_spans=True,
+            knows_spans=True,  # A leader of release 0.11 reads this.
             copy=self._snapshot_number,
             part=self._next_part,
         )
@@ -262,9 +262,9 @@ class Follower:
                 self._replied_probe = 0
                 self._store_part(link, message)
         else:
-            # Spans replace the rows one range at a time. Without them, all rows must go first.
+            # Spans replace the rows one range at a time.
             self._snapshot_number, self._next_part = message.copy, 0
-            self.wipe(lambda: self._store_part(link, message), keeps_rows=message.HasField("span"))
+            self.wipe(lambda: self._store_part(link, message), keeps_rows=True)
 
     def _expects(self, message: peer.CopyRows) -> bool:
         """Whether this is the next part of the snapshot that is being received."""

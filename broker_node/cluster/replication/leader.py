@@ -414,7 +414,6 @@ class Leader:
         position = ack.position
         history = unpack_history(position.history)
         replica.is_complete = not position.needs_snapshot
-        replica.knows_spans = position.knows_spans
         replica.is_empty = replica.is_complete and not position.offset
         if self.snapshots.resume(replica, position):
             return
@@ -424,8 +423,7 @@ class Leader:
         is_left_out = self._is_left_out(replica.node) and replica not in self._members
         # The replica has all tables from a copy of this epoch, and lacks only later changes.
         lacks_only_changes = history == copy_history(self.epoch)
-        can_take_changes = self._can_keep_rows(replica) and not self.lacks_space(replica.node)
-        if lacks_only_changes and can_take_changes:
+        if lacks_only_changes and not self.lacks_space(replica.node):
             no_changes_yet = Difference(position.offset, {}, is_complete=False)
             self.snapshots.begin_changes(replica, no_changes_yet)
         elif position.needs_snapshot or ack.offset != common or is_left_out:
@@ -468,7 +466,7 @@ class Leader:
 
         transfer = replica.snapshot
         # Between two parts, the data of a replica is incomplete, which a holder must never be.
-        needs_one_step = replica.node in self.holders() or not self._can_keep_rows(replica)
+        needs_one_step = replica.node in self.holders()
         if transfer is not None:
             bytes_max = transfer.changes_bytes
         elif needs_one_step:
@@ -485,13 +483,6 @@ class Leader:
             self.snapshots.begin(replica)
         else:
             self.snapshots.begin_changes(replica, changes)
-
-    def _can_keep_rows(self, replica: Replica) -> bool:
-        """Whether a replica can receive changes in parts, on top of its rows.
-
-        Older releases cannot, and they have only shards of a single slot.
-        """
-        return len(self.shard) > 1 or replica.knows_spans
 
     def _send_repair(self, replica: Replica, common: int, changes: Difference) -> None:
         """Send the repair, and then the later entries, which were not stored when it was read."""
@@ -523,7 +514,7 @@ class Leader:
         That holder can then become the leader and undo the entries, so that clients can delete.
         """
         # Before its first commit, the leader does not know which entries are committed. Then the
-        # election must be able to check the holder.
+        # election must be able to check the holder, which depends on the recorded feature level.
         knows_committed = self.committed >= self.epoch_start_offset
         config = self.host.session.config
         election_checks = config is not None and config.feature_level >= WITHHELD_POSITIONS

@@ -85,7 +85,7 @@ class PositionReporter:
         if is_busy or now_s < self._due_s:
             return
         if config is None or config.feature_level < VERIFIED_REPLICAS:
-            return
+            return  # At this recorded level, the meta service elects without positions.
         self._due_s = now_s + POSITION_REPORT_S
         positions = [*self._committed(), *self._log_ends(now_s)]
         if positions:

@@ -35,7 +35,7 @@ class Promises:
     def __init__(self, session: Session, now_s: Callable[[], float]) -> None:
         self._session = session
         self._now_s = now_s
-        # The version of the view, or None if not all brokers know promises.
+        # The version of the view. The meta service makes none at a low recorded feature level.
         self._version: meta.ViewVersion | None = None
         self._asked_s = -math.inf
         # For each needed broker and its incarnation: when the last question it answered was asked.

@@ -31,7 +31,6 @@ class Replica:
     is_in_sync: bool = False  # in the view of the meta service
     # These three facts are from its last reply to a probe.
     is_complete: bool = False  # It needs no snapshot.
-    knows_spans: bool = False  # Its release can compare spans (spans.py).
     is_empty: bool = False  # It has no data of the shard.
     incarnation: int = 0  # the process that `match_offset` is valid for
     match_offset: int = 0  # It has stored the leader's entries up to here; <= log.last.

@@ -37,7 +37,6 @@ _MESSAGES: Final = (Table.MESSAGE, Table.DELAYED)  # the tables whose bytes a ST
 class SnapshotKind(Enum):
     """What the parts of a snapshot contain."""
 
-    ROWS = auto()  # all rows, for a replica of an older release, which deletes its own first
     SPANS = auto()  # the rows that differ
     CHANGES = auto()  # only the changes after an entry
     # No values: a replica without free space deletes the rows that the leader has deleted.
@@ -63,7 +62,7 @@ class SnapshotTransfer:
         log: ShardLog,
         offset: int,
         *,
-        kind: SnapshotKind = SnapshotKind.ROWS,
+        kind: SnapshotKind,
     ) -> None:
         self.number = number
         self.kind = kind
@@ -138,8 +137,7 @@ class SnapshotTransfer:
             part.digest, part.size = digest_of(rows), size
         else:
             part = self._pack(counters | rows)
-        if self.kind is not SnapshotKind.ROWS:
-            part.span.CopyFrom(span)
+        part.span.CopyFrom(span)
         return part
 
     def with_rows(self) -> peer.CopyRows:

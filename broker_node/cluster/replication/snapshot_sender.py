@@ -57,12 +57,7 @@ class SnapshotSender:
 
         replica.enter(State.SNAPSHOT, now_s)
         replica.probe = next(self._leader.numbers)
-        if is_full:
-            kind = SnapshotKind.KEYS
-        elif replica.knows_spans:
-            kind = SnapshotKind.SPANS
-        else:
-            kind = SnapshotKind.ROWS
+        kind = SnapshotKind.KEYS if is_full else SnapshotKind.SPANS
         transfer = self._new_transfer(replica, self._leader.local_durable_offset, kind)
         if replica.is_empty:
             transfer.compares = False

@@ -33,7 +33,6 @@ from broker_node.cluster.view import ClusterView
 from broker_node.commands.forwardable import InternalRequest
 from broker_node.commands.request import Request, Scope, address_in
 from broker_node.commands.request_slots import slot_of_mailbox
-from mq9.common.config.features import CONNECTION_MOVES
 from mq9.common.config.limits import EXPIRY_REPLIES_S, FETCH_WAIT_MS_MAX
 from mq9.common.files.json_depth import shallow
 from mq9.errors import Mq9Error
@@ -168,8 +167,6 @@ class ConnectionMoves:
     def _may_move(self, session: Session) -> bool:
         if not self._router.partitions_here.slots:
             return False  # A broker that leads nothing exists to have clients.
-        if self._view.feature_level < CONNECTION_MOVES:
-            return False
         return session.is_movable and session.id not in self._departures.registrants
 
     def _can_pass(self, session: Session) -> bool:

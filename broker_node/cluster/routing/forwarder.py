@@ -47,7 +47,6 @@ from broker_node.base.holdings import holds
 from broker_node.base.latency import Cause, Latency
 from broker_node.base.loop_hooks import Cancellable, LoopHooks
 from broker_node.base.loops import divide_sends
-from broker_node.base.subjects import DONE_PREFIX
 from broker_node.cluster.routing.envelopes import (
     ALIVE,
     ANSWER,
@@ -63,7 +62,6 @@ from broker_node.cluster.routing.envelopes import (
     STOP_WINDOW,
     Forward,
     Reply,
-    split_burst,
 )
 from broker_node.cluster.routing.pending import PendingRequests
 from broker_node.cluster.routing.relayed_windows import RelayedWindow, RelayedWindows
@@ -81,7 +79,6 @@ from meta_service.api.v1 import peer_pb2 as peer
 from mq9.common.base.clock import Clock
 from mq9.common.base.shares import Shares
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import ENDED_FORWARDS, FORWARDED_RUNS, SHARDS, SILENT_WORKERS
 from mq9.common.config.limits import (
     FORWARD_RETRY_S,
     FORWARD_WAIT_S,
@@ -99,7 +96,6 @@ _SAME_MAILBOX_MIN: Final = 8
 _ROW_BURSTS_MAX: Final = internal_bound("cluster.forwarder.row_bursts", 64)
 # An ordinary long poll is smaller than this, even with the longest address.
 _LONG_POLL_BYTES: Final = 1024
-_NO_INBOX: Final = b"$mq9.IN.DONE"  # a reply subject whose replies no client gets
 _BLOCKED_SLOT: Final = -1  # in place of a shard: `divide_sends` stops at a SEND for this slot
 _NOT_SENT: Final = 0  # in place of the number of a request; numbers begin at 1
 
@@ -193,7 +189,7 @@ class Forwarder:
         access: AccessControl,
     ) -> None:
         """`run` runs a request on this broker, and returns False if its slot is not served here."""
-        self.windows = RelayedWindows(view, hooks, self.forward)
+        self.windows = RelayedWindows(hooks, self.forward)
         self.forwarded = 0  # requests since the start
         self.in_flight = 0
         self.long_polls = Shares(FORWARDS_MAX)  # the long polls in flight, by account
@@ -437,13 +433,7 @@ class Forwarder:
         self._requests[link].update(dict.fromkeys(range(row.number, row.number + count), row))
         self._begin_timing(link, row.number)
         envelope = row.envelope(view.epoch(row.slot), is_mixed=is_mixed)
-        if view.feature_level >= (SHARDS if is_mixed else FORWARDED_RUNS):
-            link.send_row("forwards", envelope, row.size + ROW_BYTES * count)
-            return
-        # At this feature level, the leader needs a row for each message, and a shard has one slot.
-        singles = split_burst(envelope, lambda _: row.slot)
-        for message, single in zip(row.messages, singles, strict=True):
-            link.send_row("forwards", single, size_of([message]) + ROW_BYTES)
+        link.send_row("forwards", envelope, row.size + ROW_BYTES * count)
 
     def _count_sends(self, client: Client, count: int, size: int) -> None:
         """Count the SENDs that a client has added to rows as in flight."""
@@ -487,14 +477,6 @@ class Forwarder:
         if self._open_rows:
             self._send_open_rows()
         number = self._last_number = self._last_number + 1
-        reply_to = request.reply_to
-        if (
-            not reply_to
-            and self._view.feature_level < ENDED_FORWARDS
-            and request.subject.startswith(DONE_PREFIX)
-        ):
-            # Without a reply subject, a leader at this level would never end the request.
-            reply_to = _NO_INBOX
         row = Forward(
             request=number,
             slot=slot,
@@ -502,7 +484,7 @@ class Forwarder:
             client=client.id,
             dialect=client.dialect,
             subject=request.subject,
-            reply=reply_to,
+            reply=request.reply_to,
             header=request.header,
             payload=request.payload,
             client_name=client.name,
@@ -853,7 +835,7 @@ class Forwarder:
         for number, link in forwards.feeds.items():
             self._pop(link, number)
         for link in forwards.links:
-            if client.presence.is_sent_away and self._view.feature_level >= SILENT_WORKERS:
+            if client.presence.is_sent_away:
                 _send_notice(link, client.id, SENT_AWAY)
             link.send("gone", peer.ClientGone(client=client.id))
 

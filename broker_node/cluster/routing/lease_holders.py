@@ -27,7 +27,6 @@ from broker_node.mailbox.shared.holders import OnFound
 from broker_node.mailbox.state.delivery import NO_CONNECTION, Holder
 from broker_node.partitions.partition import Partition
 from broker_node.pubsub.client import Client
-from mq9.common.config.features import LEASE_HOLDERS
 from mq9.common.config.limits import RECONNECT_S
 from mq9.errors import Mq9Error
 
@@ -112,7 +111,7 @@ class LeaseHolders:
     # --- For the leases ---------------------------------------------------------------------------
 
     def name(self, owner: int) -> Holder | None:
-        if owner not in self.clients or self._view.feature_level < LEASE_HOLDERS:
+        if owner not in self.clients:
             return None
         if owner in self._names:
             return self._names[owner]

@@ -69,7 +69,6 @@ from broker_node.pubsub.client import Client
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.layout import slot_of
 from meta_service.api.v1 import meta_pb2 as meta
-from mq9.common.config.features import AGENT_NAMES, TASK_FLOWS
 from mq9.common.config.limits import RECLAIM_TICK_S, STAGED_BYTES_MAX
 from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.nats.frames import Publish
@@ -79,7 +78,6 @@ if TYPE_CHECKING:
 
 
 _RECORDED: Final = Effect.RECORDED  # Reading a member of an enum is slow.
-OLD_DEAD_LETTER: Final = b"$mq9.IN.DEAD.LETTER"  # from a broker of feature level 1
 
 # Stores a new access document in the meta service, see `Cluster.change_access`.
 ChangeAccess = Callable[[str, bytes, Callable[[Mq9Error | None], None]], None]
@@ -149,7 +147,6 @@ class MailboxRouter:
             RENEW: self.keepalives.on_request,
             READ_AGENTS: watched_agents.on_request,
             FIND_HOLDERS: self.holders.on_request,
-            OLD_DEAD_LETTER: _reject_dead_letter,
             **self._partition_handlers(),
         }
         self.remote_requests = RemoteRequestHandler(
@@ -263,8 +260,8 @@ class MailboxRouter:
             if len(reports) > len(others):
                 done(total_flows(reports))
 
-        if not others or self._view.feature_level < TASK_FLOWS:
-            done(total_flows([*reports, FlowReport(is_partial=bool(others))]))
+        if not others:
+            done(total_flows(reports))
             return
         for node in others:
             self.request_node(node, InternalRequest(READ_FLOWS, b"", on_reply))
@@ -279,9 +276,6 @@ class MailboxRouter:
         def on_reply(failure: Mq9Error | None, reply: bytes) -> None:
             done(failure or msgspec.msgpack.decode(reply, type=Uses))
 
-        if self._view.feature_level < AGENT_NAMES:
-            done(Uses())
-            return
         name = text.encode()
         self.request_slot(slot_of(name, self._view.slots), LOOK_UP, name, on_reply)
 
@@ -526,13 +520,3 @@ class MailboxRouter:
         """Refresh the watchers of public mailboxes and agents, because notices may be lost."""
         self._broker.directory.resync()
         self._broker.registry.changes.restart()
-
-
-def _reject_dead_letter(_slot: int, _body: bytes, _done: transfers.ReplyDone) -> None:
-    """Refuse a dead letter in the form of feature level 1.
-
-    The other broker keeps the message in its group, and repeats the request until it is upgraded.
-    """
-    raise error(
-        "UNAVAILABLE", reason="dead letters for other slots wait until all brokers are upgraded"
-    )

@@ -23,7 +23,6 @@ from broker_node.commands.forwardable import InternalRequest
 from broker_node.mailbox.listing import Listed, MailboxFilter, Page
 from broker_node.mailbox.reports.search import find_mailboxes
 from broker_node.storage.commit import Commit, when_all_settled
-from mq9.common.config.features import MAILBOX_PATTERNS, MAILBOX_SEARCH, MAILBOXES_HAVING
 from mq9.errors import Mq9Error, StorageError, error
 
 LIST_PUBLIC: Final = b"$mq9.IN.PUBLIC.LIST"
@@ -43,9 +42,9 @@ class _PageRequest(msgspec.Struct, array_like=True):
     prefix: bytes
     limit: int
     full: bool
-    owner: int = 0  # the connection, if its broker is new enough to send it
-    account: str = ""  # earlier releases send none
-    search: MailboxFilter | None = None
+    owner: int  # the connection
+    account: str
+    search: MailboxFilter | None
 
 
 class _PageReply(msgspec.Struct, array_like=True):
@@ -57,15 +56,6 @@ class _PageReply(msgspec.Struct, array_like=True):
 
 _request: Final = msgspec.msgpack.Decoder(_PageRequest)
 _reply: Final = msgspec.msgpack.Decoder(_PageReply)
-
-
-def _level_of(search: MailboxFilter) -> int:
-    """Return the feature level that all brokers need for a search."""
-    if search.pattern:
-        return MAILBOX_PATTERNS
-    if search.having:
-        return MAILBOXES_HAVING
-    return MAILBOX_SEARCH
 
 
 class PublicMailboxLists:
@@ -87,10 +77,6 @@ class PublicMailboxLists:
         """Find one page of the cluster's public mailboxes. `done` gets the page or an error."""
         if page.after and len(page.after) < _SLOT.size:
             done(error("INVALID_REQUEST", reason="after is not a `next` of this command"), [], b"")
-            return
-        if page.search is not None and self._view.feature_level < _level_of(page.search):
-            reason = "a search for mailboxes needs an upgrade of all brokers"
-            done(error("INVALID_REQUEST", reason=reason), [], b"")
             return
         first_slot = _SLOT.unpack_from(page.after)[0] if page.after else 0
         slots_by_leader: dict[str, list[int]] = {}

@@ -14,7 +14,6 @@ from broker_node.cluster.routing.envelopes import Reply
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.mailbox.quota_use import QuotaReport, QuotaUse
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import CLUSTER_QUOTAS
 
 QUOTA_USE: Final = b"$mq9.IN.QUOTA.USE"
 
@@ -56,8 +55,6 @@ class QuotaReports:
     def send(self) -> None:
         """Send the changed reports over all links. A new link gets all reports."""
         self._is_due = False
-        if self._view.feature_level < CLUSTER_QUOTAS:
-            return
         changes = self._use.take_reports()
         for link in self._links.values():
             if link not in self._informed:

@@ -25,10 +25,9 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from broker_node.base.loop_hooks import LoopHooks
-from broker_node.cluster.view import ClusterView
 from broker_node.commands.forwardable import Forwardable
 from broker_node.commands.request import Request, Route
-from broker_node.commands.windows import END, check_windows
+from broker_node.commands.windows import END
 from broker_node.mailbox.reading.ack_processor import SINGLE, Outcome
 from mq9.errors import error
 from mq9.protocol.message import Fetched
@@ -51,11 +50,8 @@ def _is_awaited(request: Request) -> bool:
 class RelayedWindows:
     """Tracks the relayed windows of this broker's clients, and decides when to forward them."""
 
-    def __init__(
-        self, view: ClusterView, hooks: LoopHooks, forward: Callable[[Request], None]
-    ) -> None:
+    def __init__(self, hooks: LoopHooks, forward: Callable[[Request], None]) -> None:
         """`forward` sends a request to the broker that serves its slot."""
-        self._view = view
         self._hooks = hooks
         self._forward = forward
         # By client and reply subject. A window lives as long as its request is in flight or waits.
@@ -128,7 +124,7 @@ class RelayedWindows:
     def relayed(self, request: Request) -> Request:
         """Return the request to forward: a `RelayedWindow` if it opens a window, otherwise itself.
 
-        Raises INVALID_REQUEST if another broker is too old for windows.
+        Raises INVALID_REQUEST if the body of such a FETCH is not valid.
         """
         # The search for the word saves decoding the body of a FETCH without a window.
         if request.command.name != "MSG.FETCH" or b"window" not in request.payload:
@@ -138,7 +134,6 @@ class RelayedWindows:
         body = decode(fetch_decoder, request.payload)
         if body.config is None or body.config.window is None:
             return request
-        check_windows(self._view.feature_level)
         key = request.client.id, request.reply_to
         if (former := self._windows.pop(key, None)) is not None:
             former.reply_to = b""  # The client replaces or ends this window.

@@ -58,11 +58,9 @@ from broker_node.partitions.partition import Partition
 from broker_node.registry.clients import Presence
 from meta_service.api.v1 import peer_pb2 as peer
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import OPEN_WINDOWS, SHARDS, SILENT_WORKERS
 from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.nats.frames import Publish
 from mq9.protocol.message import Fetched
-from mq9.protocol.replies import stream_parts
 
 if TYPE_CHECKING:
     from broker_node.dispatch.broker import Broker
@@ -162,9 +160,6 @@ class RemoteRequest(Request):
         reply = self._new_reply()
         if self.reply_to:
             reply.header, reply.payload = header, payload
-            # Brokers of feature level 1 publish the later parts of a stream to this subject.
-            if self._has_replied:
-                reply.subject = self.reply_to
         else:
             # The client expects no reply, but its broker needs the result of a SEND for the span.
             reply.outcome = DONE
@@ -192,10 +187,7 @@ class RemoteRequest(Request):
         return reply
 
     def respond_messages(self, messages: list[Fetched], fence: str) -> None:
-        if not self.partition.has_forwarded_bursts():
-            for header, payload in stream_parts(messages, fence):
-                self.respond(payload, header)
-        elif self.reply_to:
+        if self.reply_to:
             self._send_messages(ANSWER, messages, fence)
 
     def _send_messages(self, outcome: int, messages: list[Fetched], fence: str) -> None:
@@ -213,8 +205,7 @@ class RemoteRequest(Request):
 
     def push_messages(self, messages: list[Fetched], fence: str) -> int:
         """Send messages of a window to the broker of the client: see relayed_windows.py."""
-        outcome = PUSHED if self.partition.feature_level >= OPEN_WINDOWS else ANSWER
-        self._send_messages(outcome, messages, fence)
+        self._send_messages(PUSHED, messages, fence)
         return len(messages)
 
     def is_ready(self) -> bool:
@@ -487,9 +478,8 @@ class RemoteRequestHandler:
         """Announce that all requests of this link for a slot are returned until RETURNED."""
         if slot == NO_SLOT or (link, slot) in self._returning:
             return
-        if self._view.feature_level >= SHARDS:
-            self._returning.add((link, slot))
-            link.send_row("replies", Reply(0, subject=RETURNING, payload=b"%d" % slot), ROW_BYTES)
+        self._returning.add((link, slot))
+        link.send_row("replies", Reply(0, subject=RETURNING, payload=b"%d" % slot), ROW_BYTES)
 
     def _acknowledge(self, link: PeerLink, client: RemoteClient, row: Forward) -> bool:
         """Process the usual outcome of a window's message. Return False for any other row.
@@ -560,12 +550,7 @@ class RemoteRequestHandler:
         ]
 
     def _ping(self, link: PeerLink, client_id: int) -> bool:
-        """Have another broker ask its client for a sign of life.
-
-        Return False if the feature level of the cluster is too low for that.
-        """
-        if self._view.feature_level < SILENT_WORKERS:
-            return False
+        """Have another broker ask its client for a sign of life. See `Presence`."""
         link.send_row("replies", Reply(client_id, PROBE), ROW_BYTES)
         return True
 

@@ -13,7 +13,6 @@ from broker_node.commands.forwardable import InternalRequest
 from broker_node.mailbox.writing.transfers import ReplyDone
 from broker_node.registry.registry import Registry
 from broker_node.registry.watching import AgentItems, AgentQuery, OnAgentItems, read_agents
-from mq9.common.config.features import AGENT_WATCHES
 from mq9.errors import Mq9Error, error
 
 READ_AGENTS: Final = b"$mq9.IN.AGENT.READ"
@@ -44,7 +43,7 @@ class WatchedAgents:
 
     def announce(self, names: list[str] | None) -> None:
         """Tell the other brokers which agents have changed. See `AllBrokers.announce_agents`."""
-        if names == [] or self._view.feature_level < AGENT_WATCHES:
+        if names == []:
             return
         notice = Reply(0, subject=AGENTS_CHANGED, payload=msgspec.msgpack.encode(names))
         for link in self._links.values():
@@ -56,10 +55,6 @@ class WatchedAgents:
 
     def read(self, query: AgentQuery, done: OnAgentItems) -> None:
         """Read the agents of all leaders. See `AllBrokers.read_agents`."""
-        if self._view.feature_level < AGENT_WATCHES:
-            reason = "watching the registry needs the newest release on all brokers"
-            done(error("UNAVAILABLE", reason=reason), {})
-            return
         others = set(self._view.leaders().values()) - {self._view.node, ""}
         replies: list[_Share] = []
 

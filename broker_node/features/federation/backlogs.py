@@ -18,9 +18,8 @@ from broker_node.features.federation.outbox import Outbox
 from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.queue import Purged
 from broker_node.features.federation.wire import Answered
-from mq9.common.config.features import SLOW_LINKS
 from mq9.common.config.peer_status import BlockedMailbox
-from mq9.errors import Mq9Error, error
+from mq9.errors import Mq9Error
 
 if TYPE_CHECKING:
     from broker_node.core.cluster import ClusterView, MailboxRouter
@@ -68,9 +67,8 @@ class ClusterBacklogs(Backlogs):
 
     async def blocked(self, nodes: Collection[str]) -> list[BlockedMailbox]:
         found = self._blocked_here()
-        if self._router.feature_level >= SLOW_LINKS:
-            for of_node in await gather([partial(self._ask_blocked, node) for node in nodes]):
-                found += of_node
+        for of_node in await gather([partial(self._ask_blocked, node) for node in nodes]):
+            found += of_node
         return _largest(found)
 
     def _ask_blocked(self, node: str, done: Callable[[list[BlockedMailbox]], None]) -> None:
@@ -84,8 +82,6 @@ class ClusterBacklogs(Backlogs):
         done(None, msgspec.msgpack.encode(self._blocked_here()))
 
     async def purge(self, address: bytes) -> int:
-        if self._router.feature_level < SLOW_LINKS:
-            raise error("UNAVAILABLE", reason="a purge needs the newest release on all brokers")
         slots = range(self._view.slots)
         return _total(await gather([partial(self._ask_purge, slot, address) for slot in slots]))
 

@@ -52,7 +52,6 @@ from broker_node.features.federation.proxy_replies import reply_for
 from broker_node.features.federation.remote_tasks import RemoteTasks
 from broker_node.features.federation.rows import stand_in
 from broker_node.features.federation.task_wire import SEND_WITH_OPTIONS, Lane
-from mq9.common.config.features import REMOTE_TASKS
 from mq9.common.config.peers import ClusterNames
 from mq9.errors import Mq9Error, error
 from mq9.protocol.headers import has, value, with_context, with_lines
@@ -269,7 +268,6 @@ def _put(request: Request) -> None:
         spawn(forward(request, header, data), partial(finish, request))
         return
 
-    partition.check_level(REMOTE_TASKS, "subtasks in another cluster")
     account = request.account.name if request.author is None else request.author.name
     assert partition.transfers.outbox is not None
     partition.transfers.outbox.check(partition.durable, address, account)

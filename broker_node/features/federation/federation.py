@@ -31,7 +31,6 @@ from broker_node.features.federation.remote_tasks import RemoteTasks
 from broker_node.features.federation.visitor import Visitor
 from broker_node.features.federation.wire import Answered, Hello, one_line, read
 from mq9 import __version__
-from mq9.common.config.features import FEDERATION
 from mq9.common.config.limits import PEER_LINKS_MAX
 from mq9.common.config.peer_status import NOT_DIALED, BlockedMailbox, PeerStatus, totals
 from mq9.common.config.peers import ClusterNames, parse_peers
@@ -211,10 +210,6 @@ class Federation:
         """Bring a batch to the partition of its mailbox."""
         if self._router is None:
             self._receive(shipment, done)
-        elif self._router.feature_level < FEDERATION:
-            raise error(
-                "UNAVAILABLE", reason="the peer needs the newest release on all its brokers"
-            )
         else:
             slot, _ = self._broker.find_partition(shipment.address)
             self._router.request_slot(slot, SHIP, msgspec.msgpack.encode(shipment), done)

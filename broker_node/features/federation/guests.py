@@ -42,7 +42,6 @@ from broker_node.features.federation.task_wire import (
     start_in,
 )
 from broker_node.features.federation.wire import read
-from mq9.common.config.features import REMOTE_STATES
 from mq9.common.config.limits import GENERATED_ADDRESS_CHARS
 from mq9.errors import Mq9Error, error
 from mq9.protocol.headers import with_task, without
@@ -201,9 +200,8 @@ def _report_again(request: Request, mailbox: Mailbox, task_id: bytes) -> None:
     tasks = request.partition.tasks
     if (task := tasks.store.find(mailbox, task_id)) is not None:
         tasks.subtasks.check_parent(mailbox, task)
-        if request.partition.feature_level >= REMOTE_STATES:
-            with mailbox.backend.commit.atomic():
-                tasks.subtasks.request_reports(mailbox, task)
+        with mailbox.backend.commit.atomic():
+            tasks.subtasks.request_reports(mailbox, task)
 
 
 # --- Orders ---------------------------------------------------------------------------------------

@@ -39,9 +39,7 @@ from broker_node.features.federation.rows import (
 )
 from broker_node.features.federation.task_queue import TaskQueue
 from broker_node.features.federation.task_wire import Lane, lane_of
-from mq9.common.config import editions
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import FEDERATION, SLOW_LINKS
 from mq9.common.config.limits import PARCEL_BYTES
 from mq9.common.config.peers import ClusterNames
 from mq9.errors import StorageError, error
@@ -215,11 +213,6 @@ class Outbox:
                 "INVALID_REQUEST",
                 reason="a mailbox in memory and one in another cluster cannot be combined",
             )
-        if self.partition.feature_level < FEDERATION:
-            raise error(
-                "UNAVAILABLE",
-                reason="messages to other clusters need the newest release on all brokers",
-            )
         if not backend.is_writable:
             raise backend.refuse()
         if not peer.outbox.has_capacity(account):
@@ -277,8 +270,7 @@ class Outbox:
         key = queue_key(slot, transfer.address)
         # The entries of a conversation keep their order, whatever their priorities are.
         may_overtake = transfer.tier == CRITICAL and not has(transfer.header, "mq9-to")
-        has_rule = editions.has(editions.CRITICAL_FIRST, self.partition.settings.edition)
-        if may_overtake and has_rule and self.partition.feature_level >= SLOW_LINKS:
+        if may_overtake:
             key = sibling_key(key)
         if key in self.queues:
             return self.queues[key]
@@ -290,8 +282,9 @@ def _predecessor(queue: Queue, transfer: Transfer) -> int:
 
     An ordinary message waits for all earlier critical ones, because only critical messages
     overtake. A critical one with a message key waits for the last earlier one with any key, so that
-    an older value never replaces a newer one. Below feature level 10, the ordinary queue takes all
-    priorities, so a critical message also waits for all that may be critical there.
+    an older value never replaces a newer one. The ordinary queue can have critical messages too:
+    entries of conversations, and those that an earlier release has stored. A critical message also
+    waits for all that may be critical there.
     """
     sibling = queue.sibling
     if sibling is None:

@@ -37,7 +37,6 @@ from broker_node.features.federation.proxy_store import Proxy, ProxyStore
 from broker_node.features.federation.rows import digest
 from broker_node.features.federation.task_outbox import TaskOutbox
 from broker_node.features.federation.task_wire import Lane, PeerNote, Start
-from mq9.common.config.features import REMOTE_STATES
 from mq9.common.config.limits import SUBTASK_CHECK_S
 from mq9.errors import StorageError
 from mq9.protocol.task_states import ENDED, TaskState
@@ -215,8 +214,7 @@ class Proxies:
         From now on, only the peer can fail the subtask for its deadline. The batch does not wait
         for this commit, so a crash at this moment can lose the record.
         """
-        is_needed = start.ttl_ms and self._partition.feature_level >= REMOTE_STATES
-        if not is_needed or not self._backend.has_address(address):
+        if not start.ttl_ms or not self._backend.has_address(address):
             return
         with suppress(StorageError), self._backend.commit.atomic():
             proxy = self.store.latest(address, start.task.encode())

@@ -15,7 +15,6 @@ from broker_node.features.federation.link import FIRST_BATCH_SIZES, BatchSizes
 from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.task_wire import Lane
 from broker_node.features.federation.wire import STORE, Answered, Call, read
-from mq9.common.config.features import SLOW_LINKS
 from mq9.common.config.peer_status import PeerStatus
 from mq9.errors import Mq9Error, error
 
@@ -39,9 +38,6 @@ class Router(Protocol):
     @property
     def linked_nodes(self) -> Collection[str]:
         """The other brokers to which there is a connection."""
-
-    @property
-    def feature_level(self) -> int: ...
 
     def request_slot(self, slot: int, subject: bytes, body: bytes, done: Answered) -> None: ...
 
@@ -107,8 +103,6 @@ class Relay:
             if name in ways and not peer.is_connected:
                 peer.on_connected()
             peer.relay = partial(self._call, ways[name], peer) if name in ways else None
-            if self._router.feature_level < SLOW_LINKS:
-                peer.relay_sizes = BatchSizes()  # The other broker reports no sizes.
             peer.pump()
 
     def _call(self, node: str, peer: Peer, call: Call, done: Answered, *, is_bulk: bool) -> None:
@@ -121,7 +115,7 @@ class Relay:
                 peer.relay_sizes = FIRST_BATCH_SIZES  # The next link may be slower.
             done(failure, body)
 
-        if call.kind in _BATCH_KINDS and self._router.feature_level >= SLOW_LINKS:
+        if call.kind in _BATCH_KINDS:
             batch = msgspec.msgpack.encode((peer.name, call, is_bulk))
             request = InternalRequest(BATCH, batch, on_receipt)
         else:

@@ -31,7 +31,6 @@ from broker_node.features.federation.replies import Fields, ask
 from broker_node.features.federation.task_outbox import TaskOutbox
 from broker_node.features.federation.task_wire import HISTORY, Lane, PeerNote
 from broker_node.features.federation.wire import NO_ID, Answered, Call, without_cluster
-from mq9.common.config.features import REMOTE_STATES
 from mq9.common.config.peers import ClusterNames
 from mq9.errors import Mq9Error, RequestError, error
 from mq9.protocol.replies import success
@@ -75,8 +74,7 @@ class RemoteTasks:
         task, _, round_number = report.task.partition(b".")
         # The id of a descendant would permit access to it.
         node = msgspec.structs.replace(report.node, task=b"", via=None)
-        if self._partition.feature_level >= REMOTE_STATES:
-            node.reported_ms = self._partition.clock.wall_ms()
+        node.reported_ms = self._partition.clock.wall_ms()
         note = PeerNote(int(round_number), Report(task, node, report.is_child))
         self.outbox.send_note(Lane.REPORTS, address, note)
 

@@ -13,7 +13,6 @@ from broker_node.features.federation.remote_tasks import RemoteTasks
 from broker_node.features.federation.replies import address_here, ask, text_in, translate
 from broker_node.features.federation.task_wire import PeerNote, checked_node, peer_notes
 from broker_node.features.federation.wire import NO_ID, Call, read, without_cluster
-from mq9.common.config.features import REMOTE_STATES
 from mq9.errors import Mq9Error, RequestError, error
 from mq9.protocol.options import is_task_id
 from mq9.protocol.replies import success
@@ -88,7 +87,5 @@ def _apply(request: Request, sent: PeerNote, outcome: bytes) -> None:
         except RequestError as failure:
             log.warning("ignoring a report of the peer %s: %s", peer, failure.text)
             return
-        if request.partition.feature_level < REMOTE_STATES:
-            node.reported_ms = 0
         node.address = address_here(remote.names, peer, node.address.decode()).encode()
         remote.proxies.on_report(address, sent.round, replace(note, node=node), outcome)

@@ -39,10 +39,9 @@ from broker_node.features.federation.commands import CALL_HEADERS, SEND
 from broker_node.features.federation.discovery import DISCOVER
 from broker_node.features.federation.inbox import Shipment
 from broker_node.features.federation.origins import SEND_TO_PEER, needs_call
-from broker_node.features.federation.own_tasks import BASIC_COMMANDS, FORWARDED_COMMANDS, scoped_id
+from broker_node.features.federation.own_tasks import FORWARDED_COMMANDS, scoped_id
 from broker_node.features.federation.task_wire import HISTORY, SEND_WITH_OPTIONS, Lane
 from broker_node.features.federation.wire import STORE, Answered, Call, one_line, read
-from mq9.common.config.features import REMOTE_TASKS
 from mq9.common.config.limits import PAYLOAD_BYTES_HARD_MAX
 from mq9.common.config.peers import ClusterNames
 from mq9.errors import Mq9Error, error
@@ -51,9 +50,7 @@ from mq9.protocol.headers import context_in, value, with_lines, without_idempote
 _ids: Final = count(1 << 47)  # between those of this broker's clients and those of other brokers
 _LANES: Final = frozenset(Lane)
 _MESSAGES: Final = (SEND, SEND_WITH_OPTIONS, lane_batches.START)
-# While a broker of this cluster is older, the peer gets the refusals of that release.
-_BASIC_KINDS: Final = BASIC_COMMANDS | {STORE, SEND}
-_KINDS: Final = _BASIC_KINDS | FORWARDED_COMMANDS | _LANES | {SEND_WITH_OPTIONS, HISTORY, RESOLVE}
+_KINDS: Final = FORWARDED_COMMANDS | _LANES | {STORE, SEND, SEND_WITH_OPTIONS, HISTORY, RESOLVE}
 _objects: Final = msgspec.json.Decoder(dict[str, Any])
 
 
@@ -105,8 +102,7 @@ class Visitor:
         if call.kind == DISCOVER:
             self._discover(call, done)
             return
-        known_kinds = _KINDS if self._host.feature_level >= REMOTE_TASKS else _BASIC_KINDS
-        if call.kind not in known_kinds:
+        if call.kind not in _KINDS:
             raise error("UNKNOWN_COMMAND", subject=one_line(call.kind))
         on_reply = partial(self._on_reply, done)
         if call.kind == RESOLVE:

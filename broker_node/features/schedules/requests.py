@@ -5,11 +5,10 @@ from typing import Final
 
 import msgspec
 
-from broker_node.core import Mailbox, Request
+from broker_node.core import Request
 from broker_node.features.schedules.corrections import clock_problem
 from broker_node.features.schedules.store import Schedule
 from mq9.common.base.clock import Clock, shown_ms
-from mq9.common.config.features import SCHEDULES
 from mq9.common.config.limits import SCHEDULE_NAME_BYTES_MAX
 from mq9.errors import error
 from mq9.protocol.requests import decode
@@ -24,12 +23,6 @@ class NameRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 
 _decoder: Final = msgspec.json.Decoder(NameRequest)
-
-
-def find_mailbox(request: Request) -> Mailbox:
-    """The mailbox of the request. Raises UNAVAILABLE if a broker does not know schedules yet."""
-    request.partition.check_level(SCHEDULES, "schedules")
-    return request.mailbox()
 
 
 def parse_name(request: Request, name: str | None) -> bytes:

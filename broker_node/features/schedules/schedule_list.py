@@ -5,7 +5,6 @@ from typing import Final
 import msgspec
 
 from broker_node.core import Mailbox, Request, Scan
-from broker_node.features.schedules.requests import find_mailbox
 from broker_node.features.schedules.schedules import Schedules
 from mq9.common.config.limits import SCHEDULE_NAME_BYTES_MAX
 from mq9.errors import error
@@ -38,7 +37,7 @@ def handle(request: Request) -> None:
     after = (body.after or "").encode()
     if len(after) > SCHEDULE_NAME_BYTES_MAX:
         raise error("INVALID_REQUEST", reason="after is not a `next` of this command")
-    mailbox = find_mailbox(request)
+    mailbox = request.mailbox()
     request.partition.run_scan(request, mailbox, _list(request, mailbox, after, limit))
 
 

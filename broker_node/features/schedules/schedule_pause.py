@@ -6,7 +6,7 @@ from typing import Final
 import msgspec
 
 from broker_node.core import Request
-from broker_node.features.schedules.requests import describe, find_mailbox, parse_name
+from broker_node.features.schedules.requests import describe, parse_name
 from broker_node.features.schedules.schedules import Schedules
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode
@@ -25,7 +25,7 @@ _decoder: Final = msgspec.json.Decoder(PauseRequest)
 def handle(request: Request) -> None:
     """Reply: `{error, schedule}`, once the change is durable."""
     body = decode(_decoder, request.payload)
-    mailbox = find_mailbox(request)
+    mailbox = request.mailbox()
     name = parse_name(request, body.name)
     is_paused = body.paused is not False
     schedule = request.partition.parts[Schedules].pause(mailbox, name, is_paused=is_paused)

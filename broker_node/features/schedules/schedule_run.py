@@ -3,7 +3,7 @@
 from typing import Any
 
 from broker_node.core import GuardTicket, Request
-from broker_node.features.schedules.requests import find_mailbox, name_in_body
+from broker_node.features.schedules.requests import name_in_body
 from broker_node.features.schedules.schedules import Schedules
 from mq9.protocol.replies import success
 
@@ -11,7 +11,7 @@ from mq9.protocol.replies import success
 def handle(request: Request) -> None:
     """Reply: as for a SEND, with `mail_address`."""
     name = name_in_body(request)
-    mailbox = find_mailbox(request)
+    mailbox = request.mailbox()
     # A request that has waited for a guard comes here again, with the same ticket.
     request.guard_ticket = request.guard_ticket or GuardTicket()
     message = request.partition.parts[Schedules].message_for_now(

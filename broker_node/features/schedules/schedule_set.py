@@ -15,18 +15,16 @@ from broker_node.core import (
     admit,
     headers_block,
     invalid_header,
-    is_extended,
     item_payload,
     parse_cron,
     parse_zone,
 )
-from broker_node.features.schedules.requests import describe, find_mailbox, next_ms, parse_name
+from broker_node.features.schedules.requests import describe, next_ms, parse_name
 from broker_node.features.schedules.schedules import Schedules
 from broker_node.features.schedules.store import Missed, Schedule, ScheduledMessage, Times
 from broker_node.features.schedules.unnamed import check_replaces_no_other
 from mq9.common.base.clock import Clock
 from mq9.common.base.time_zones import time_zone
-from mq9.common.config.features import COUNTED_USERS, QUARTZ_DAYS, SCHEDULE_OVERLAP
 from mq9.common.config.limits import (
     HEADERS_BYTES_MAX,
     SCHEDULE_AHEAD_S_MAX,
@@ -100,18 +98,16 @@ _POLICIES: Final[dict[str, Missed]] = {name: name for name in get_args(Missed)}
 def handle(request: Request) -> None:
     """Reply: `{error, schedule, is_new, upcoming}`, once the schedule is durable."""
     body = decode(_decoder, request.payload)
-    mailbox = find_mailbox(request)
+    mailbox = request.mailbox()
     clock = request.partition.clock
     name = parse_name(request, body.name)
     missed = _POLICIES.get((body.missed or "once").lower())
     if missed is None:
         raise error("INVALID_REQUEST", reason="missed must be once, all or skip")
-    account = request.account.name if request.partition.feature_level >= COUNTED_USERS else ""
+    account = request.account.name
     wanted = Schedule(_parse_times(body, clock), (body.cron or "").strip(), missed, account=account)
-    if body.cron and is_extended(wanted.times.cron):
-        request.partition.check_level(QUARTZ_DAYS, "years, and days such as 15W and L-2,")
     message = _scheduled_message(request, mailbox, body.message or MessageItem())
-    wanted = replace(wanted, skips_overlap=_skips_overlap(request, body, message))
+    wanted = replace(wanted, skips_overlap=_skips_overlap(body, message))
     schedules = request.partition.parts[Schedules]
     if not body.name:
         check_replaces_no_other(schedules.store, mailbox, name, wanted, message)
@@ -123,7 +119,7 @@ def handle(request: Request) -> None:
     mailbox.backend.commit.then(partial(request.finish, reply=reply))
 
 
-def _skips_overlap(request: Request, body: SetRequest, message: ScheduledMessage) -> bool:
+def _skips_overlap(body: SetRequest, message: ScheduledMessage) -> bool:
     """Return whether `overlap` is `skip`. Raises INVALID_REQUEST."""
     overlap = (body.overlap or "allow").lower()
     if overlap == "allow":
@@ -133,7 +129,6 @@ def _skips_overlap(request: Request, body: SetRequest, message: ScheduledMessage
     if not value(message.header, "mq9-task"):
         reason = "overlap can be skip only if each run opens a task; for messages, use a key"
         raise error("INVALID_REQUEST", reason=reason)
-    request.partition.check_level(SCHEDULE_OVERLAP, "schedules that skip overlapping runs")
     return True
 
 

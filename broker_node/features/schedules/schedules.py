@@ -61,7 +61,6 @@ from broker_node.features.schedules.store import (
 from mq9.common.base.clock import shown_ms, stored_ms
 from mq9.common.base.shares import share_of_one
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import SCHEDULE_OVERLAP
 from mq9.common.config.limits import (
     SCAN_ROW_BYTES,
     SCHEDULE_CATCH_UP_MAX,
@@ -642,9 +641,7 @@ class Schedules(PartitionPart):
         counters.of_extensions["schedule_runs"] += 1
         event.set_ids((mailbox.last_id,))
         self._add_event(mailbox, event)
-        sent = replace(schedule, last_ms=due_ms, runs=schedule.runs + 1, problem="")
-        if self._mailboxes.owner.feature_level >= SCHEDULE_OVERLAP:
-            sent = replace(sent, last_task=task)
+        sent = replace(schedule, last_ms=due_ms, runs=schedule.runs + 1, problem="", last_task=task)
         return _Outcome(sent, event.size + len(message.header))
 
     def _on_verdict(

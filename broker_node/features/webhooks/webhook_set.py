@@ -13,7 +13,6 @@ from broker_node.core import Request
 from broker_node.features.webhooks.model import DEFAULT_EVENTS, EVENT_TYPES, QUESTION_ASKED, Webhook
 from broker_node.features.webhooks.signature import key_of
 from broker_node.features.webhooks.webhooks import Webhooks
-from mq9.common.config.features import ANSWER_RECORDS, WEBHOOKS
 from mq9.common.net.networks import check_url, host_of
 from mq9.errors import Mq9Error, error
 from mq9.protocol.replies import success
@@ -44,7 +43,6 @@ def handle(request: Request) -> None:
     body = decode(webhook_decoder, request.payload)
     mailbox = request.mailbox()
     webhooks = request.partition.parts[Webhooks]
-    request.partition.check_level(WEBHOOKS, "webhooks")
     url = (body.url or "").strip()
     check_url(url, webhooks.calls.allowed, "--webhook-networks")
     key = key_of(body.secret) if body.secret else b""
@@ -52,7 +50,6 @@ def handle(request: Request) -> None:
     webhook = Webhook(url, key, request.account.name, request.author, is_by_owner)
     webhook.events = _parse_events(body.events)
     if QUESTION_ASKED in webhook.events:
-        request.partition.check_level(ANSWER_RECORDS, "webhooks for questions")
         webhook.console_url = _parse_console_url(body.console_url)
     elif body.console_url:
         raise error("INVALID_REQUEST", reason=f"console_url needs the event {QUESTION_ASKED}")

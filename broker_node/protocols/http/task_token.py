@@ -36,7 +36,6 @@ from broker_node.core import (
     verified_payload,
     with_checksum,
 )
-from mq9.common.config.features import TASK_TOKENS
 from mq9.common.config.limits import TOKEN_TTL_S, TOKEN_TTL_S_MAX
 from mq9.errors import Mq9Error, NotFound, error
 from mq9.nats.frames import Publish
@@ -85,7 +84,6 @@ def handle(request: Request) -> None:
     partition = request.partition
     mailbox = request.mailbox()
     task = id_in(request.argument)
-    partition.check_level(TASK_TOKENS, "tokens of tasks")
     ttl_ms = TOKEN_TTL_S * 1000 if body.ttl_ms is None else body.ttl_ms
     if not 1 <= ttl_ms <= TOKEN_TTL_S_MAX * 1000:
         raise error(

@@ -7,7 +7,6 @@ from zlib import crc32
 
 from broker_node.core import Partition
 from broker_node.protocols.kafka.messages import BrokerAddress
-from mq9.common.config.features import FEATURE_LEVEL
 from mq9.common.config.limits import SLOTS
 
 if TYPE_CHECKING:
@@ -32,9 +31,6 @@ class ClusterNode(Protocol):
 
     @property
     def cluster_id(self) -> str: ...
-
-    @property
-    def feature_level(self) -> int: ...
 
     @property
     def replication_factor(self) -> int: ...
@@ -76,10 +72,6 @@ class Brokers:
     @property
     def is_cluster(self) -> bool:
         return self._node is not None
-
-    @property
-    def feature_level(self) -> int:
-        return self._node.feature_level if self._node is not None else FEATURE_LEVEL
 
     @property
     def cluster_id(self) -> str:

@@ -45,7 +45,6 @@ from broker_node.protocols.kafka.offsets import Offset, Place, StoredOffsets, de
 from broker_node.protocols.kafka.stored_members import delete_abandoned, store_members, take_members
 from broker_node.protocols.kafka.topic_requests import error_code
 from broker_node.protocols.kafka.topics import AUDIT
-from mq9.common.config.features import KAFKA_GROUP_NAMES, KAFKA_MEMBERS, KAFKA_OFFSETS
 from mq9.common.config.limits import (
     ADDRESS_BYTES_MAX_EXTENDED,
     GROUP_NAME_BYTES_MAX,
@@ -95,8 +94,6 @@ class GroupRequests:
 
     def prepare_hand_over(self, partition: Partition) -> None:
         """Stage the members of a partition's groups for its next leader."""
-        if self._brokers.feature_level < KAFKA_MEMBERS:
-            return
         for (circle, name), group in self.groups.of_partition(partition).items():
             store_members(self._brokers.slot_of_group(name), (circle, name), group)
 
@@ -196,13 +193,12 @@ class GroupRequests:
         """Store the offsets of the topics that the client may read."""
         errors: dict[Place, ErrorCode] = {}
         offsets: dict[Place, Offset] = {}
-        name = request.group if self._brokers.feature_level >= KAFKA_GROUP_NAMES else ""
         try:
             group, stored = self.find(client, request.group, request.member)
             _check_count(request.topics)
             for topic in request.topics:
                 for number, offset, _, metadata in topic.partitions:
-                    row = Offset(offset, metadata or "", group=name)
+                    row = Offset(offset, metadata or "", group=request.group)
                     refusal = _reject_offset(client, topic.name, number, row.metadata)
                     errors[topic.name, number] = refusal
                     if not refusal:
@@ -261,7 +257,7 @@ class GroupRequests:
             )
         slot = self._brokers.slot_of_group(name)
         partition: Partition | None = self._brokers.partition(slot)
-        if partition is None or self._brokers.feature_level < KAFKA_OFFSETS:
+        if partition is None:
             raise error("UNAVAILABLE", reason="another broker coordinates the group")
         offsets = StoredOffsets(partition, slot, name, client.user, client.port.account.name)
         circle = client.circle(name)

@@ -614,8 +614,7 @@ class Api(NamedTuple):
     # is always 0.
     throttle_since: int = _NEVER
     flexible_since: int = _NEVER
-    # ApiVersions offers no later version, so a client that asks chooses the same one as with
-    # earlier releases. During an upgrade, its requests can be relayed to such a broker.
+    # ApiVersions offers no later version. The later ones are for clients that do not ask.
     offered_max: int = _NEVER
 
 

@@ -48,7 +48,6 @@ from broker_node.protocols.kafka.topic_names import may_be_secret
 from broker_node.protocols.kafka.topics import AUDIT, Topic, Topics
 from mq9.common.base.shares import network_of
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import MAILBOX_PATTERNS, PATTERN_PAGES
 from mq9.common.config.limits import (
     FETCH_BYTES_MAX,
     KAFKA_TOPICS_LISTED_MAX,
@@ -138,11 +137,10 @@ class TopicRequests:
         has_grants = client.port.access is not None
         may_see_unlisted = has_grants or _is_local(client.address)
         unlisted: list[str] = []
-        if may_see_unlisted and self._brokers.feature_level >= MAILBOX_PATTERNS:
-            has_pages = self._brokers.feature_level >= PATTERN_PAGES
+        if may_see_unlisted:
             search = MailboxFilter(is_of_all=True, rows_left=sys.maxsize, pattern=prefix + b">")
             page = page._replace(account=client.port.account.name, search=search)
-            unlisted = await self._find(page if has_pages else page._replace(limit=sys.maxsize))
+            unlisted = await self._find(page)
         public = set(addresses)
         names = dict.fromkeys([AUDIT] if self._topics.has_audit(client) else [])
         for count, address in enumerate(addresses + unlisted):

@@ -31,7 +31,7 @@ from broker_node.protocols.mqtt.pacing import longer
 from broker_node.protocols.mqtt.wire.packets import Filter
 from mq9.common.base.backoff import next_pause
 from mq9.common.config.limits import FETCH_BYTES_MAX, FETCH_MESSAGES_MAX
-from mq9.errors import Mq9Error, error
+from mq9.errors import Mq9Error
 from mq9.protocol.message import Fetched
 
 if TYPE_CHECKING:
@@ -136,9 +136,6 @@ class Feed:
         def on_replied(result: list[Fetched] | Mq9Error) -> None:
             if isinstance(result, Mq9Error):
                 done(result)
-            elif asks_end and not result:
-                reason = "the level `new` needs the newest release on all brokers"
-                done(error("UNAVAILABLE", reason=reason))
             else:
                 if asks_end:
                     self._last_ids = [result[0].msg_id] * TIERS

@@ -11,9 +11,9 @@ the same one. Any other message is *live*. It has the number 0 and a packet id o
 is not repeated.
 
 With QoS 2, some clients pass a message on only at its PUBREL. So the session stores that a PUBREL
-is due, and its leader removes the message from the queue in the same commit. A leader of the
-previous release may deliver it again: the outbox leaves it out. Each due PUBREL is an *entry* of
-`Session.released`, which has the value `number * ID_RANGE + packet id`.
+is due, and its leader removes the message from the queue in the same commit. A queue that an
+earlier release has stored may still have it: the outbox leaves it out. Each due PUBREL is an
+*entry* of `Session.released`, which has the value `number * ID_RANGE + packet id`.
 """
 
 from collections import deque

@@ -326,15 +326,6 @@ def test_names_of_clusters_are_no_names_of_mailboxes(us: FederatedSite) -> None:
         assert bool(reply.get("error")) != is_valid, reply
 
 
-def test_older_brokers_in_the_cluster(eu: FederatedSite) -> None:
-    us = FederatedSite("us", "eu", is_cluster=True)
-    assert us.cluster is not None
-    for broker in us.cluster.brokers.values():
-        broker.feature_level = 2
-    assert "newest release" in us.operator.send("orders.in@eu", b"x")["error"]
-    us.close()
-
-
 @pytest.mark.parametrize("make_site", [True], indirect=True)
 def test_slots_of_a_shard_have_their_own_queues_for_one_address(
     us: FederatedSite, eu: FederatedSite

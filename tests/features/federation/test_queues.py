@@ -8,7 +8,7 @@ import pytest
 from broker_node.core import verified_payload, with_checksum
 from broker_node.features.federation.rows import Kind, NewKeys, queue_key, sibling_key
 from broker_node.storage.interface import Batch, Table
-from mq9.testing.broker import InProcessClient
+from mq9.testing.broker import InProcessClient, header_block
 from tests.features.federation.conftest import MakeSite
 from tests.features.federation.link_requests import ack_with_sends
 from tests.features.federation.linked_sites import FederatedSite, Wire, copy_of
@@ -59,20 +59,21 @@ def test_conversation_keeps_its_order(us: FederatedSite, eu: FederatedSite) -> N
 def test_critical_messages_keep_their_order_in_an_upgrade(
     us: FederatedSite, eu: FederatedSite, make_site: MakeSite, has_old_rows: bool
 ) -> None:
-    assert us.cluster is not None
-    for broker in us.cluster.brokers.values():
-        broker.feature_level = 9
-    send(us, "a", "A")
-    assert "newest release" in purge(us, us.operator, "orders.in@eu")["error"]
-    store = copy_of(us.store)
-    if has_old_rows:
-        batch = Batch()
-        for key, value in store.scan(Table.PEER, b"", b"\xff", 9):
-            fields = msgspec.msgpack.decode(verified_payload(key, value))[
-                : 4 if key[2] == Kind.QUEUE else 9
-            ]
-            batch.put(Table.PEER, key, with_checksum(key, msgspec.msgpack.encode(fields)))
-        store.commit(batch)
+    """Earlier releases have stored all priorities in the ordinary queue."""
+    send(us, "a", "x")
+    store, batch = copy_of(us.store), Batch()
+    for key, value in store.scan(Table.PEER, b"", b"\xff", 9):
+        fields = msgspec.msgpack.decode(verified_payload(key, value))
+        if key[2] == Kind.QUEUE:
+            # The oldest rows do not say up to which number messages may be critical.
+            _, last, *_ = fields
+            fields[4:] = [] if has_old_rows else [0, last]
+        elif key[2] == Kind.WAITING:
+            if fields[7] == b"x":
+                fields[6:8] = header_block(priority="critical"), b"A"
+            fields[9:] = [] if has_old_rows else [0]
+        batch.put(Table.PEER, key, with_checksum(key, msgspec.msgpack.encode(fields)))
+    store.commit(batch)
     upgraded = make_site("us", "eu", store=store)
     send(upgraded, "B")
     Wire(upgraded, eu).run(3)

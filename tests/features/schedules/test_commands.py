@@ -404,28 +404,14 @@ def test_content_policy_applies_to_set_and_to_each_run(site: SchedulingBroker) -
     assert "4111" not in site.schedule()["problem"]
 
 
-def test_cluster_with_an_earlier_release_has_no_schedules() -> None:
+@pytest.mark.parametrize(
+    "cron", ["0 0 22-2 * * ? *", "0 0 9 ? * FRIL", "0 0 9 15W * ?", "0 0 9 * * ? 2030"]
+)
+def test_cluster_accepts_the_forms_of_quartz(cron: str) -> None:
     cluster = InProcessCluster()
     address, client = cluster.address_at("a"), cluster["a"].client()
     client.command("MAILBOX.CREATE", {"name": address})
-    cluster["a"].feature_level = 2
-    assert client.command(f"SCHEDULE.SET.{address}", {"every": 1})["code"] == "UNAVAILABLE"
-    cluster.close()
-
-
-def test_forms_that_older_brokers_cannot_read_need_level_4() -> None:
-    cluster = InProcessCluster()
-    address, client = cluster.address_at("a"), cluster["a"].client()
-
-    def codes() -> list[str | None]:
-        texts = ("0 0 22-2 * * ? *", "0 0 9 ? * FRIL", "0 0 9 15W * ?", "0 0 9 * * ? 2030")
-        bodies = [{"name": "report", "cron": text} for text in texts]
-        return [client.command(f"SCHEDULE.SET.{address}", body).get("code") for body in bodies]
-
-    client.command("MAILBOX.CREATE", {"name": address})
-    assert codes() == [None] * 4
-    cluster["a"].feature_level = 3
-    assert codes() == [None, None, "UNAVAILABLE", "UNAVAILABLE"]
+    assert not client.command(f"SCHEDULE.SET.{address}", {"cron": cron})["error"]
     cluster.close()
 
 

@@ -418,15 +418,6 @@ def test_audit_log_has_no_secret(receiver: Receiver) -> None:
     broker.close()
 
 
-def test_needs_the_newest_release_on_all_brokers(receiver: Receiver) -> None:
-    cluster = InProcessCluster("a", webhook_networks=NETWORKS)
-    cluster["a"].feature_level = 2
-    client = cluster["a"].client()
-    client.command("MAILBOX.CREATE", {"name": "box"})
-    assert client.command("WEBHOOK.SET.box", {"url": receiver.url})["code"] == "UNAVAILABLE"
-    cluster.close()
-
-
 def test_webhook_in_memory_stays_after_a_merge(receiver: Receiver) -> None:
     cluster = InProcessCluster("a", webhook_networks=NETWORKS)
     client, url = cluster["a"].client(), receiver.url

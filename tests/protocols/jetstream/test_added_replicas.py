@@ -11,7 +11,6 @@ from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store, Table
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.verify import verify_directory
-from mq9.common.config.features import MEMORY_SIZES
 from tests.protocols.jetstream.brokers import Moves, body
 from tests.protocols.jetstream.clients import Message
 
@@ -148,12 +147,6 @@ def test_next_leader_deletes_an_unfinished_copy(cluster: InMemory) -> None:
     cluster.advance(2)
     assert "error" in body(updated)
     assert not cluster.messages_on_disk()
-
-
-def test_update_during_an_upgrade_lists_no_replicas(cluster: InMemory) -> None:
-    cluster["a"].feature_level = MEMORY_SIZES - 1
-    cluster.update()
-    assert "replicas" not in cluster.info()["cluster"]
 
 
 @pytest.mark.slow

@@ -4,11 +4,14 @@ import random
 from collections.abc import Iterator
 from typing import Any
 
+import msgspec
 import pytest
 
+from broker_node.core import verified_payload, with_checksum
+from broker_node.mailbox.model import Definition
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.host import StreamHost
-from mq9.common.config.features import JETSTREAM, MEMORY_SIZES
+from broker_node.storage.interface import Batch, Table
 from tests.cluster.in_process_cluster import SLOTS
 from tests.protocols.jetstream.brokers import Brokers, body
 from tests.protocols.jetstream.clients import Message
@@ -143,14 +146,6 @@ def test_only_safe_publications_are_repeated(cluster: Brokers) -> None:
     assert client.api(f"STREAM.INFO.{name}")["state"]["messages"] == 4
 
 
-def test_streams_need_the_newest_release_everywhere(cluster: Brokers) -> None:
-    for broker in cluster.brokers.values():
-        broker.feature_level = JETSTREAM - 1
-    client = cluster.clients["a"]
-    assert "newest release" in client.api("STREAM.CREATE.S", {"name": "S"})["error"]["description"]
-    assert client.api("STREAM.NAMES")["total"] == 0
-
-
 def test_slow_subscriber_elsewhere_stops_the_sender(cluster: Brokers) -> None:
     outlet, client, sent = cluster["a"].broker.parts[StreamHost].outlet, cluster.clients["b"], [0]
 
@@ -199,14 +194,26 @@ def test_pull_consumer_continues_after_a_failover(cluster: Brokers) -> None:
     assert client.request(f"$JS.API.CONSUMER.MSG.NEXT.{name}.none", {"batch": 1})[0].status == "503"
 
 
-@pytest.mark.parametrize(("level", "size"), [(MEMORY_SIZES, 18), (MEMORY_SIZES - 1, 32)])
+def store_without_memory_sizes(cluster: Brokers, name: str) -> None:
+    """Give a stream the definition that earlier releases have stored, and load it again."""
+    address, batch = f"$js.{name}", Batch()
+    for key, value in cluster.store.scan(Table.MAILBOX, b"", b"\xff", 9):
+        definition = msgspec.msgpack.decode(verified_payload(key, value), type=Definition)
+        old = msgspec.structs.replace(definition, has_memory_sizes=False)
+        batch.put(Table.MAILBOX, key, with_checksum(key, msgspec.msgpack.encode(old)))
+    cluster.store.commit(batch)
+    cluster.move(cluster.slot(address), "a")
+
+
+@pytest.mark.parametrize(("is_old", "size"), [(False, 18), (True, 32)])
 def test_memory_stream_with_replicas_survives_its_leader(
-    cluster: Brokers, level: int, size: int
+    cluster: Brokers, is_old: bool, size: int
 ) -> None:
     name, client = cluster.name_at("a"), cluster.clients["b"]
-    cluster["a"].feature_level = level
     config = {"name": name, "subjects": ["x"], "storage": "memory", "num_replicas": 3}
     client.api(f"STREAM.CREATE.{name}", config)
+    if is_old:
+        store_without_memory_sizes(cluster, name)
     client.api(f"CONSUMER.CREATE.{name}.C", {"stream_name": name, "config": {"durable_name": "C"}})
     client.put("x", b"m")
     cluster.move(cluster.slot(f"$js.{name}"), "c")

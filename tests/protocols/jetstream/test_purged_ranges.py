@@ -11,7 +11,6 @@ import pytest
 from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.storage.interface import Table
 from broker_node.storage.verify import verify_directory
-from mq9.common.config.features import PURGED_RANGES
 from mq9.common.config.limits import STREAM_REMOVED_ROWS, STREAM_STEP_ROWS
 from mq9.testing.broker import InProcessBroker
 from mq9.testing.work import ITERATION_CALLS_MAX, WorkCounter
@@ -170,18 +169,15 @@ def test_hidden_rows_pass_verify_and_are_deleted_after_a_restart(tmp_path: Path)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("level", "stored"), [(PURGED_RANGES, 750), (PURGED_RANGES - 1, 2)])
-def test_the_next_leader_deletes_the_rows(level: int, stored: int) -> None:
+def test_the_next_leader_deletes_the_rows() -> None:
     cluster = Brokers()
     (name, slot), js = cluster.create("a", "s.*"), cluster.clients["c"]
     fill(cluster.clients["a"], "s.a", 750)
-    for broker in cluster.brokers.values():
-        broker.feature_level = level
     assert js.api(f"STREAM.PURGE.{name}", {"keep": 2})["purged"] == 748
     cluster.move(slot, "b")
     assert (state(js, name), rows(cluster["b"], Table.MESSAGE)) == (
         (749, 2 * BYTES, {"s.a": 2}),
-        stored,
+        750,
     )
     js.broker.advance(3)
     assert (state(js, name)[2], rows(cluster["b"], Table.MESSAGE)) == ({"s.a": 2}, 2)

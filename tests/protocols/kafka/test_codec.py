@@ -183,7 +183,7 @@ def test_checksum_covers_everything_after_it() -> None:
     assert struct.unpack_from(">I", data, 17)[0] == crc32c(data[21:])
 
 
-def test_offered_versions_are_those_of_earlier_releases() -> None:
+def test_later_versions_are_not_offered() -> None:
     offered = api_versions(parse_request(frame(API_VERSIONS, 0, b""))).apis
     last = {each.api: each.last for each in offered}
     assert [last[key] for key in (1, 2, 3, 9, 10, 13, 22)] == [10, 2, 5, 3, 1, 1, 1]

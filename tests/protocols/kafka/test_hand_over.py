@@ -25,7 +25,6 @@ from broker_node.protocols.kafka.new_topics import NewTopics
 from broker_node.protocols.kafka.stored_members import delete_abandoned
 from broker_node.protocols.kafka.topic_requests import TopicRequests
 from broker_node.storage.interface import Table
-from mq9.common.config.features import KAFKA_MEMBERS, PATTERN_PAGES
 from mq9.common.config.limits import KAFKA_TOPICS_LISTED_MAX
 from tests.cluster.in_process_cluster import ClusterBroker, InProcessCluster
 
@@ -173,13 +172,6 @@ async def test_row_lasts_as_long_as_a_session(cluster: KafkaCluster) -> None:
         assert len(cluster.rows()) == rows
 
 
-async def test_older_brokers_get_no_members(cluster: KafkaCluster) -> None:
-    cluster["a"].feature_level = KAFKA_MEMBERS - 1
-    await cluster.first_member()
-    cluster.hand_over("a", "b")
-    assert not cluster.rows()
-
-
 async def test_list_waits_for_a_leader_or_fails(cluster: KafkaCluster) -> None:
     names = sorted(cluster.address_at(node) for node in "ab")
     for name in names:
@@ -204,6 +196,4 @@ async def test_list_has_more_topics_than_a_page(cluster: KafkaCluster) -> None:
     for number, name in enumerate(names):
         fields = {"name": name, "storage": "disk" if number % 10 else "memory"}
         assert not client.command("MAILBOX.CREATE", fields)["error"]
-    for level in (PATTERN_PAGES, PATTERN_PAGES - 1):
-        cluster["b"].feature_level = level
-        assert await cluster.finish(cluster.listed()) == names
+    assert await cluster.finish(cluster.listed()) == names

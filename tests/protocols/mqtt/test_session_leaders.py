@@ -10,7 +10,6 @@ from broker_node.dispatch.port import Port
 from broker_node.protocols.mqtt.publishing import DeviceTerms
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish, Reason
-from mq9.common.config.features import MQTT
 from mq9.common.config.limits import MQTT_ANNOUNCE_WAIT_S, MQTT_BROKER_LOST_S, MQTT_LEADER_WAIT_S
 from mq9.errors import Mq9Error
 from mq9.nats.frames import Publish as Message
@@ -168,13 +167,6 @@ def test_disconnect_without_a_leader_cancels_the_will(cluster: Cluster) -> None:
     cluster.elect(slot, "c")
     cluster.advance(2)
     assert (cluster["c"].broker.parts[MqttSessions].stats()["offline"], wills) == (1, [])
-
-
-def test_brokers_of_an_earlier_release_refuse_clients(cluster: Cluster) -> None:
-    cluster["a"].feature_level = MQTT - 1
-    [refusal] = clean(cluster["a"]).opened
-    assert isinstance(refusal, Mq9Error)
-    assert refusal.code == "UNAVAILABLE"
 
 
 def disturb(cluster: Cluster, chance: random.Random) -> None:

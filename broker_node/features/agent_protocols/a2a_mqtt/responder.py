@@ -277,11 +277,6 @@ class Responder(Caller):
         result = task.get("result")
         if task.get("questions"):
             status = self._question(task["questions"][0])
-        elif state in ASKING:  # The leader of the task has an earlier release.
-            stream = await self._follow("STREAM", {"questions": True})
-            questions = [item for item in stream["parts"] if item["kind"] == "question"]
-            if questions:
-                status = self._question(questions[0]["value"])
 
         artifacts: list[Json] = []
         if result is not None:

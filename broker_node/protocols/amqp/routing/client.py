@@ -21,7 +21,6 @@ from functools import partial
 from itertools import groupby, islice
 from typing import Any, Final, NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 from pamqp.base import Frame
 from pamqp.commands import Exchange, Queue
@@ -54,7 +53,6 @@ from broker_node.protocols.amqp.routing.requests import RoutingExtension
 from broker_node.protocols.amqp.routing.routes import Envelope, find_queues
 from mq9.access.tenants import Names
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import AMQP, AMQP_ROUTES
 from mq9.common.config.limits import (
     AMQP_COPIES_BYTES_MAX,
     AMQP_HEADERS_BYTES_MAX,
@@ -62,7 +60,7 @@ from mq9.common.config.limits import (
     HEADERS_BYTES_MAX,
     PAYLOAD_BYTES_MAX,
 )
-from mq9.errors import Mq9Error, error, from_reply
+from mq9.errors import Mq9Error, from_reply
 from mq9.nats.frames import Publish
 from mq9.protocol.address import hash_token, new_secret, split_token
 
@@ -277,15 +275,10 @@ class Routing:
 
     # --- Requests to leaders ----------------------------------------------------------------------
 
-    def _require_level(self, level: int, what: str) -> None:
-        if self._broker.feature_level < level:
-            raise error("UNAVAILABLE", reason=f"{what} needs the newest release on all brokers")
-
     async def _call[T](
         self, command: str, address: bytes, kind: type[T], name: str = "", **fields: Any
     ) -> T:
         """Run a request for the queue or exchange `name`. `fields` are further fields of `Ask`."""
-        self._require_level(AMQP, "AMQP")
         token = b""
         if not address.startswith(model.EXCHANGES):
             address, token = split_token(address)
@@ -357,7 +350,6 @@ class Routing:
         await self._call(command, self._exchange_address(name), object, name, options=options)
 
     async def _bind_exchange(self, method: Exchange.Bind | Exchange.Unbind) -> Frame:
-        self._require_level(AMQP_ROUTES, "a binding between exchanges")
         address = self._exchange_address(method.destination)
         if isinstance(method, Exchange.Bind):
             await self._bind("BIND_EXCHANGE", address, method.destination, method)
@@ -404,16 +396,13 @@ class Routing:
                 raise refused(f"the argument '{name}' is not supported")
             if not isinstance(value, str):
                 raise refused(f"invalid arg '{name}': it must be the name of an exchange")
-        if arguments or kind == "headers":
-            self._require_level(AMQP_ROUTES, "this exchange")
         return {"type": kind, **_flags(method), **arguments}
 
     async def _bind(self, command: str, address: bytes, name: str, method: Any) -> None:
         """Add or remove a binding that leads to this queue or exchange."""
         source = getattr(method, "source", None) or getattr(method, "exchange", "")
         self._exchange_address(source)  # This refuses the default exchange.
-        if arguments := texts_of_arguments(method.arguments or {}):
-            self._require_level(AMQP_ROUTES, "a binding with arguments")
+        arguments = texts_of_arguments(method.arguments or {})
         try:
             await self._call(
                 command,
@@ -451,10 +440,7 @@ class Routing:
             public, _ = split_token(self.address(method.queue))
             if public not in self._owned:  # The owner may declare a generated name again.
                 raise AmqpError(Code.ACCESS_REFUSED, "names that begin with 'amq.' are reserved")
-        options = _flags(method) | model.check_arguments(method.arguments or {})
-        if any(each in options for each in model.SINCE_ROUTES):
-            self._require_level(AMQP_ROUTES, "this queue")
-        return options
+        return _flags(method) | model.check_arguments(method.arguments or {})
 
     async def _open(self, queue: str, added: int, number: int) -> OpenedQueue:
         """Open a queue. `added` is 1 or EXCLUSIVE for a new consumer, and otherwise 0."""
@@ -465,14 +451,12 @@ class Routing:
         if count and added and EXCLUSIVE in (count, added):
             raise AmqpError(Code.ACCESS_REFUSED, f"queue '{queue}' in exclusive use")
         new_count = count + added if added else 0  # With 0, the leader keeps its count.
-        reply = await self._call(
-            "OPEN", address, object, queue, consumers=new_count, consumer=number
+        opened = await self._call(
+            "OPEN", address, Opened, queue, consumers=new_count, consumer=number
         )
         if added:
             self._consumers[public] = new_count
-        if isinstance(reply, int):  # The leader runs an earlier release.
-            return OpenedQueue(address, Opened(messages=reply))
-        return OpenedQueue(address, msgspec.convert(reply, Opened))
+        return OpenedQueue(address, opened)
 
     async def _cancel(self, address: bytes, number: int) -> None:
         count = self._consumers.pop(address, 1)
@@ -553,10 +537,7 @@ class Routing:
 
     async def _route(self, exchange: str, burst: list[_Publication]) -> list[list[Binding]]:
         """Return the bindings for each of the first publications: possibly not for all."""
-        if any(each.more_keys for each in burst):
-            self._require_level(AMQP_ROUTES, "CC")
         if exchange:
-            self._require_level(AMQP, "AMQP")
             address = self._exchange_address(exchange)
             ask = Ask(exchange, connection=self._id)
             envelopes = [Envelope(each.key, each.more_keys, each.message.header) for each in burst]
@@ -582,8 +563,7 @@ class Routing:
             header = each.message.header
             if not _depends_on_queue(header):
                 continue
-            is_supported = self._broker.feature_level >= AMQP_ROUTES
-            is_short = is_supported and model.expires_soon(header) is not None
+            is_short = model.expires_soon(header) is not None
             if is_short or not has_max_priorities:
                 for binding in bindings:
                     to_ask[binding.queue] = is_short or to_ask.get(binding.queue, False)
@@ -621,8 +601,6 @@ class Routing:
             raise refused(
                 f"the properties and headers need more than {AMQP_HEADERS_BYTES_MAX} bytes as lines"
             )
-        if len(message.header) > HEADERS_BYTES_MAX:
-            self._require_level(AMQP_ROUTES, "a message with such long headers")
         model.check_copies(queues, len(message.payload))
 
     def _send(

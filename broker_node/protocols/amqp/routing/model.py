@@ -84,8 +84,6 @@ _IGNORED: Final = (
     "x-quorum-initial-group-size",
     "x-quorum-target-group-size",
 )
-# These arguments need the feature level AMQP_ROUTES.
-SINCE_ROUTES: Final = ("x-max-length-bytes", "x-consumer-timeout", "x-single-active-consumer")
 # A client may declare the mailbox of another protocol with any values for these options.
 _FIT_ANY_MAILBOX: Final = ("durable", "x-max-priority", "x-queue-type", "x-queue-mode", *_HINTS)
 _NAME_BYTES_MAX: Final = 255

@@ -366,11 +366,10 @@ class Queues(PartitionPart):
             self._save(mailbox, declared)
             request.record(model.success_with((0, 0)))
 
-    async def open(self, request: Request, ask: Ask) -> Opened | int:
+    async def open(self, request: Request, ask: Ask) -> Opened:
         """Open a queue for a new consumer, an inactive consumer that asks again, or one basic.get.
 
-        Only a new consumer sets `ask.consumers`. A broker of an earlier release sets no
-        `ask.consumer`, and gets only the number of messages.
+        Only a new consumer sets `ask.consumers`.
         """
         mailbox, declared = await self._find(request, ask, "receive")
         if ask.consumers:
@@ -392,7 +391,7 @@ class Queues(PartitionPart):
             has_limits=mailbox.rules is not None,
         )
         await self._commit(mailbox)
-        return opened if ask.consumer else opened.messages
+        return opened
 
     def _add_consumer(self, declared: Declared, ask: Ask, account: str) -> None:
         """Record a connection's new count of consumers, if the other connections permit it."""

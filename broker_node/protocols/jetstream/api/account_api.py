@@ -25,7 +25,7 @@ from mq9.common.config.limits import (
 )
 from mq9.errors import Mq9Error, error
 
-# The numbers in the brief description of a stream. Earlier releases send only the first three.
+# The numbers in the brief description of a stream.
 _USAGE: Final = ("memory", "storage", "consumers", "reserved_memory", "reserved_storage")
 
 
@@ -140,7 +140,7 @@ def _info(request: Request, _: ParsedSubject) -> None:
         }
         used = dict.fromkeys(_USAGE, 0)
         for usage in usages.values():
-            for name, amount in zip(_USAGE, usage, strict=False):
+            for name, amount in zip(_USAGE, usage, strict=True):
                 used[name] += amount
         # The total does not include this request.
         api = {"level": API_LEVEL, "total": directory.requests - 1, "errors": directory.errors}

@@ -32,7 +32,6 @@ from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.stream_reader import SubjectSummary
 from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.protocols.jetstream.streams.subjects import Filter
-from mq9.common.config.features import MQTT
 from mq9.common.config.limits import MQTT_RETAINED_PAGE_BYTES, STREAM_STEP_ROWS
 from mq9.errors import Mq9Error, from_reply
 from mq9.nats.frames import Publish
@@ -118,7 +117,6 @@ def _stream(request: Request) -> Stream:
     """Return the stream of retained messages, and stage its creation if it does not exist."""
     streams = request.partition.parts[Streams]
     if streams.get(RETAINED_STREAM) is None:
-        request.partition.check_level(MQTT, "retained messages")
         config = StreamConfig(
             RETAINED_STREAM, "retained messages of MQTT", max_msgs_per_subject=1, allow_msg_ttl=True
         )

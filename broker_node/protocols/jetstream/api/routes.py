@@ -30,7 +30,6 @@ from broker_node.protocols.jetstream.streams.conditions import OTHER_SUBJECT
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, bad_request, converted
 from broker_node.protocols.jetstream.streams.subjects import JS_PUBLISH_PREFIX
-from mq9.common.config.features import JETSTREAM
 from mq9.errors import Mq9Error
 from mq9.nats.encoder import NO_RESPONDERS
 
@@ -109,8 +108,6 @@ def _run(name: str, request: Request) -> None:
         check_required_level(request.header)
     elif request.header and OTHER_SUBJECT in request.header:
         handler = stream_api.publish_after_search
-    if name in {"STREAM.CREATE", "STREAM.RESTORE"}:
-        request.partition.check_level(JETSTREAM, "streams")
     call = parse(request.subject)
     if call.consumer == snapshot.NO_CONSUMER and name == "ACK":
         handler = snapshot.on_confirmed

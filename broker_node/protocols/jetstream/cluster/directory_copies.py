@@ -22,7 +22,6 @@ from broker_node.core import Done, InternalRequest, ignore_result
 from broker_node.core.cluster import ClusterView, InternalRequester
 from broker_node.protocols.jetstream.streams.directory import Described, Directory, SlotStreams
 from mq9.common.base.clock import Clock
-from mq9.common.config.features import JETSTREAM
 from mq9.common.config.limits import FORWARD_RETRY_S, STREAM_DIRECTORY_WAIT_S
 from mq9.errors import Mq9Error, error
 
@@ -70,7 +69,7 @@ class DirectoryCopies:
 
     @property
     def is_complete(self) -> bool:
-        return self._has_read_all or self._view.feature_level < JETSTREAM
+        return self._has_read_all
 
     def first_version(self, slot: int) -> tuple[int, int]:
         """Return the first version for a slot's directory: its epoch, and a number from the time.

@@ -2,8 +2,8 @@
 
 Some clients, such as nats-py, ignore `409 Leadership Change`, and wait until their own time is
 over. So the status contains the rest of the request, and the broker of the client sends it to the
-next leader. An older broker passes the status on. The request names its user, because a subscriber
-must not repeat the request of another user with its own rights.
+next leader. The request names its user, because a subscriber must not repeat the request of another
+user with its own rights.
 
 The rest is the header `mq9-pull: STREAM.CONSUMER BODY`, with the remaining messages, bytes and
 time. The user is the field `mq9_user`.
@@ -63,6 +63,6 @@ def _is_requester(sub: Subscription, to: bytes) -> bool:
 def _is_same_user(body: bytes, access: ClientAccess | None) -> bool:
     """Whether the body of a request names the user of this client, or none."""
     last_field = body.partition(b'"mq9_user":')[2]
-    if not last_field:  # An older broker does not write it.
+    if not last_field:  # The request was made without access control.
         return True
     return access is not None and last_field == msgspec.json.encode(access.author.name) + b"}"

@@ -20,7 +20,6 @@ from broker_node.core import Table, Timer, tier_range
 from broker_node.core.streams import PLAIN_RECORD_BYTES, pack_stream_rows, read_messages
 from broker_node.protocols.jetstream.streams.stream_keys import subject_summary_key
 from broker_node.protocols.jetstream.streams.stream_writer import Cut
-from mq9.common.config.features import PURGED_RANGES
 from mq9.common.config.limits import STREAM_CUT_ROWS, STREAM_REMOVED_ROWS, STREAM_STEP_BYTES
 from mq9.errors import Mq9Error
 from mq9.protocol.message import StoredMessage
@@ -115,11 +114,10 @@ class PurgedRanges:
 
     def _is_useful(self, goal: Goal) -> bool:
         """Whether a cut is possible, and more messages must go than one step removes."""
-        stream = self._stream
         writer = self._writer
         # A cut would not delete the rows of schedules.
         may_have_schedules = writer.on_remove is not None
-        if stream.partition.feature_level < PURGED_RANGES or may_have_schedules:
+        if may_have_schedules:
             return False
         if self._mailbox.messages - self._kept(goal) <= STREAM_REMOVED_ROWS:
             return False

@@ -54,7 +54,6 @@ from broker_node.protocols.jetstream.streams.subjects import Filter
 from mq9.access.tenants import stream_prefixes
 from mq9.common.base.shares import has_capacity
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import MEMORY_SIZES
 from mq9.common.config.limits import SLOTS, STREAMS_MAX
 from mq9.errors import Mq9Error, StorageError
 
@@ -322,7 +321,6 @@ class Streams(PartitionPart):
         # Only the durable store is replicated, so it has every stream that asks for replicas.
         wants_memory = config.storage == "memory"
         is_memory = wants_memory and config.num_replicas <= 1
-        level = partition.mailboxes.owner.feature_level
         definition = Definition(
             0,
             partition.clock.wall_ms(),
@@ -330,7 +328,7 @@ class Streams(PartitionPart):
             retention=FOREVER,
             stream=config.as_json(),
             author=author,
-            has_memory_sizes=wants_memory and level >= MEMORY_SIZES,
+            has_memory_sizes=wants_memory,
         )
 
         def on_durable(failure: Mq9Error | None) -> None:
@@ -362,7 +360,7 @@ class Streams(PartitionPart):
         stream = self.find(config.name)
         updated(stream.config, config)  # This rejects a forbidden change before the reservation.
         needs_disk = config.num_replicas > 1 and stream.mailbox.backend.is_memory
-        if needs_disk and self.partition.feature_level >= MEMORY_SIZES:
+        if needs_disk:
             self._move_to_disk(stream, partial(self.update, config, author, done, on_staged), done)
         else:
             self.change(stream, config, author, done, on_staged)

@@ -139,10 +139,6 @@ class SessionBrokers:
     def node(self) -> str:
         return self._view.node
 
-    @property
-    def feature_level(self) -> int:
-        return self._view.feature_level
-
     def slot_of(self, address: bytes) -> int:
         return slot_of(address, self._view.slots)
 

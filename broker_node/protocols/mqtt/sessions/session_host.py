@@ -44,9 +44,6 @@ class Brokers(Protocol):
         """The name of this broker; empty outside a cluster."""
 
     @property
-    def feature_level(self) -> int: ...
-
-    @property
     def is_current(self) -> bool:
         """Whether this broker knows every filter and stream that was confirmed to a client."""
 

@@ -44,7 +44,6 @@ from broker_node.protocols.mqtt.sessions.session_rows import (
 )
 from broker_node.protocols.mqtt.wire.messages import flags_in
 from broker_node.protocols.mqtt.wire.packets import Publish, Reason
-from mq9.common.config.features import FEATURE_LEVEL, MQTT, MQTT_FILTER_COPIES
 from mq9.common.config.limits import MQTT_RETRY_S, MQTT_SESSION_EXPIRY_S_MAX
 from mq9.errors import Mq9Error, error
 from mq9.nats.frames import Publish as Message
@@ -60,7 +59,6 @@ class _OneBroker:
     """The `Brokers` outside a cluster."""
 
     node = ""
-    feature_level = FEATURE_LEVEL
     is_current = True
 
     def __init__(self, host: SessionHost) -> None:
@@ -172,9 +170,6 @@ class MqttSessions:
         """Begin or continue a session, and end its other connection."""
         client_id, is_clean, expiry_s, will = wanted
         brokers = self.host.brokers
-        if brokers.feature_level < MQTT:
-            done(error("UNAVAILABLE", reason="MQTT needs the newest release on all brokers"))
-            return
         address = address_of(user, client_id)
         slot = brokers.slot_of(address)
         # If too few brokers run, the device would give up before the wait for a leader ends.
@@ -288,10 +283,7 @@ class MqttSessions:
 
     def can_keep(self, client: Client) -> bool:
         """Whether the queue of this client takes retained and shared messages."""
-        return (
-            self.host.brokers.feature_level >= MQTT_FILTER_COPIES
-            and client.account.name not in self.broker.accounts.full
-        )
+        return client.account.name not in self.broker.accounts.full
 
     def wants(self, subject: bytes) -> bool:
         """Whether a session needs a copy of a message with this subject.
