@@ -21,7 +21,7 @@ from typing import NamedTuple
 import yaml
 
 import mq9
-from mq9.client.runtime.internal_names import internal_names
+from scripts.internal_names import internal_names
 
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"

@@ -2,8 +2,8 @@
 
     python -m scripts.surface      update tests/tidy/surface.txt (`make docs` does this too)
 
-A test compares the list with the code. A new line is an addition. A line that disappears or changes breaks programs: accept the
-older form too (`mq9/client/data/older_forms.py`), or describe the change in docs/run/upgrading.md.
+A test compares the list with the code. A new line is an addition. A line that disappears or changes
+breaks programs, and needs an upgrade step in docs/run/upgrading.md.
 """
 
 import inspect
@@ -20,10 +20,12 @@ from broker_node.installed import COMMANDS
 from broker_node.registry.requests import DiscoverRequest
 from meta_service import settings as meta_settings
 from mq9 import errors
+from mq9.cli.common.parameters import ConnectionOption
 from mq9.cli.root import app
 from mq9.common.config import settings as broker_settings
 from mq9.protocol import requests
 from scripts.docs_tables import leaves, metric_families
+from scripts.internal_names import internal_names
 
 FILE: Final = Path(__file__).parents[1] / "tests" / "tidy" / "surface.txt"
 
@@ -58,6 +60,7 @@ def _python() -> Iterator[str]:
         for attribute in sorted(
             set(dir(thing))
             - set(dir(object))
+            - internal_names(thing)
             - {each for base in (str, int, list, Exception) for each in dir(base)}
         ):
             if not attribute.startswith("_") and not issubclass(thing, Enum):
@@ -96,12 +99,27 @@ def _default(value: object) -> str:
 
 
 def _command_line() -> Iterator[str]:
+    """The flags that `mq9` itself takes stand once. A command that has all of them says so."""
+    shared = [_flag(each) for each in app.params if isinstance(each, ConnectionOption)]
+    yield from (f"command mq9 (connection) {flag}" for flag in shared)
     for words, command in leaves(app):
-        for parameter in command.params:
-            if isinstance(parameter, click.Argument):
-                yield f"command mq9 {words} {parameter.name}"
-            elif words not in {"server", "broker", "meta"} and parameter.name != "help":
-                yield f"command mq9 {words} {'/'.join(parameter.opts + parameter.secondary_opts)}"
+        names = [
+            each.name if isinstance(each, click.Argument) else _flag(each)
+            for each in command.params
+            if isinstance(each, click.Argument) or not _is_listed_elsewhere(words, each)
+        ]
+        if set(shared) <= set(names):
+            names = ["(connection)", *(each for each in names if each not in shared)]
+        yield from (f"command mq9 {words} {name}" for name in names)
+
+
+def _is_listed_elsewhere(words: str, option: click.Parameter) -> bool:
+    """The flags of the servers are their settings."""
+    return words in {"server", "broker", "meta"} or option.name == "help"
+
+
+def _flag(option: click.Parameter) -> str:
+    return "/".join(option.opts + option.secondary_opts)
 
 
 def _settings(program: str, module: ModuleType) -> Iterator[str]:

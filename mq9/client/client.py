@@ -24,7 +24,6 @@ from mq9.client.consumers.receive import Receiver, calling_worker
 from mq9.client.consumers.receive_termination import receive_loops
 from mq9.client.consumers.tail import watch
 from mq9.client.data.message import Message
-from mq9.client.data.older_forms import accepts_handler, accepts_older
 from mq9.client.data.sealing import TaskSeal, new_id
 from mq9.client.data.values import FileInValue, is_file
 from mq9.client.data.wire import Payload, SendOptions, StartOptions, check_options
@@ -37,7 +36,6 @@ from mq9.client.requests.schedules import ScheduleCommands
 from mq9.client.requests.webhooks import WebhookCommands
 from mq9.client.runtime.background import acquire, call_on, process_number, run_on
 from mq9.client.runtime.closing import Closing
-from mq9.client.runtime.internal_names import internal
 from mq9.client.tasks.search import SearchCommands
 from mq9.client.tasks.task import Task, signal_fields, submitted_task
 from mq9.client.tasks.task_group import GroupSender, TaskGroup
@@ -52,13 +50,6 @@ from mq9.protocol.address import is_pattern
 DRAIN_TIMEOUT_S: Final = 30.0
 
 
-def _handler_consumer(*arguments: Any) -> object:
-    from mq9.client.compat import HandlerConsumer  # noqa: PLC0415  # It imports this module.
-
-    return HandlerConsumer(*arguments)
-
-
-@internal("certificate_end_s", "needs_credentials", "reading")
 class Client(
     ScheduleCommands,
     DelayCommands,
@@ -75,9 +66,10 @@ class Client(
 
     `servers` is one URL, a list of URLs, or several URLs separated by commas; without it, the
     environment variable MQ9_URL, or the broker on this machine. `timeout_s` is the default deadline
-    of a call. Connecting raises UNAVAILABLE if no server answers, and FORBIDDEN if a server rejects
-    the credentials. After that, the client reconnects automatically. Without credentials in the
-    arguments, the server of MQ9_URL gets those in MQ9_TOKEN and similar variables.
+    of a call. Connecting raises UNAVAILABLE if no server answers, FORBIDDEN if a server rejects the
+    credentials, and BROKER_TOO_OLD. After that, the client reconnects automatically. Without
+    credentials in the arguments, the server of MQ9_URL gets those in MQ9_TOKEN and similar
+    variables.
     """
 
     def __init__(
@@ -255,11 +247,6 @@ class Client(
                 mail_address, payload, options, timeout_s
             )
             return await self._submit(mail_address, payload, options, headers, timeout_s)
-        if "mq9-signal" in headers and "signal" not in fields:
-            raise error(
-                "UNKNOWN_COMMAND",
-                subject="a SEND with mq9-signal; the task exists without it. Upgrade the broker",
-            )
         agent = options.get("seal_for")
         if agent is not None:
             address = self.channel.destination(mail_address)
@@ -295,8 +282,6 @@ class Client(
         """Return the task group with this `id`, for example one of another process."""
         return TaskGroup(self, id)
 
-    @accepts_handler(_handler_consumer)
-    @accepts_older("max_wait_ms", "ack_wait_ms")
     def consume(self, mail_address: str, **options: Unpack[ConsumeOptions]) -> Consumer:
         """Read a mailbox in a loop: `async for message in client.consume(address)`.
 

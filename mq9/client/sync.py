@@ -38,7 +38,6 @@ from mq9.client.runtime import green
 from mq9.client.runtime.background import acquire, process_number, release, running_loop
 from mq9.client.runtime.blocking import run_in_background
 from mq9.client.runtime.calls import Call
-from mq9.client.runtime.internal_names import internal
 from mq9.client.tasks.sync_task import SyncTask, iterate
 from mq9.client.tasks.task import Task
 from mq9.client.tasks.task_group import TaskGroup, TaskGroupStatus, payload_list
@@ -78,7 +77,6 @@ def _sync_message(message: Message) -> Message:
     return message
 
 
-@internal("iterate", "run_worker")
 class SyncClient:
     """A connected `Client` whose methods wait.
     Use it in a `with` block or close it, because it owns a thread."""

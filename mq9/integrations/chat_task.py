@@ -107,7 +107,7 @@ class ChatTask:
 
 
 def stated_timeout_s(task: SyncRunningTask | None) -> float:
-    """Return the broker's timeout, or 0: a broker up to release 0.9 does not state it."""
+    """Return the broker's timeout, or 0: a task that release 0.9 has stored has none."""
     if task is None:
         return 0
     try:

@@ -29,7 +29,7 @@ from mcp.shared.inbound import MCP_NAME_HEADER, decode_header_value
 
 from mq9.client.tasks.task import Task, TaskStatus
 from mq9.client.tasks.task_records import Question
-from mq9.common.config.limits import QUESTION_FORM_BYTES_MAX, TASK_EVENTS_MAX, TASK_KEEP_S_DEFAULT
+from mq9.common.config.limits import QUESTION_FORM_BYTES_MAX, TASK_EVENTS_MAX
 from mq9.errors import NotFound, RequestError, TaskEnded
 from mq9.integrations.answers import answer_in, send_answer
 from mq9.integrations.tools import (
@@ -172,8 +172,7 @@ async def _read(task: Task) -> tuple[TaskStatus, dict[str, Any]]:
     """
     reply = await task.reader.get(limit=0, why=True, expiry=True)
     status = task.reader.status(reply)
-    # an older broker does not say it
-    expires_ms = reply.get("expires_ms") or status.updated_ms + TASK_KEEP_S_DEFAULT * 1000
+    expires_ms = reply["expires_ms"]
     times = {
         "createdAt": _iso_time(status.created_ms),
         "lastUpdatedAt": _iso_time(status.updated_ms),

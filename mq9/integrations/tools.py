@@ -504,8 +504,7 @@ class AgentTools:
         if " " not in to and "~" in to:  # No description has the token of a private address.
             return True
         await resolve(client, to)
-        # An older broker, which knows no names, calls every text an address.
-        is_address = " " not in to and to in client.names.addresses
+        is_address = to in client.names.addresses
         return is_address or to in client.own_mailboxes or await self._is_listed(to)
 
     async def _is_listed(self, name: str) -> bool:
@@ -635,7 +634,7 @@ async def _end_at_question(task: Task, waiting: asyncio.Timeout, answered: str) 
 
 async def _open_question(task: Task, answered: str = "") -> Question | None:
     """Return the first open question of the task and its subtasks, other than `answered`."""
-    with suppress(RequestError):  # an older broker, or another cluster
+    with suppress(RequestError):  # The task can be in another cluster.
         return next(
             (
                 node.question

@@ -18,7 +18,6 @@ from mq9.testing.clock import ManualLoop
 CALL_S: Final = 2e-7  # about what a call costs in the broker, with the lines around it
 # 10 ms: the input of clients, scans, timers and a commit can all be in one iteration
 ITERATION_CALLS_MAX: Final = 50_000
-TURN_CALLS_MAX: Final = ITERATION_CALLS_MAX  # its name in release 0.10
 # 20 ms: for the largest changes that must be made at once, such as an atomic batch
 ATOMIC_CALLS_MAX: Final = 2 * ITERATION_CALLS_MAX
 _STEP_CALLS: Final = 256  # the clock moves after so many

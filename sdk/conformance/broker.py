@@ -46,6 +46,12 @@ class ScriptedBroker:
         if (fixed_reply := _fixed_reply(msg)) is not None:
             await msg.respond(json.dumps(fixed_reply).encode())
             return
+        if b'"window"' in msg.data and ".MSG.FETCH." in msg.subject:
+            await self._stream(msg, {"stream": []})  # this ends it, and the client fetches
+            return
+        await self._answer(msg)
+
+    async def _answer(self, msg: Msg) -> None:
         headers = dict(msg.headers or {})
         self.request_ids.append(headers.pop("mq9-request-id", ""))
         if "mq9-msg-id" in headers:

@@ -10,6 +10,7 @@ from typing import Any, cast
 import pytest
 
 from broker_node.clients.parser import Parser
+from mq9.common.config.features import FEATURE_LEVEL
 from mq9.nats import encoder
 from mq9.nats.frames import Connect, Ping, ProtocolError, Publish, Subscribe
 from mq9.protocol.moves import INBOX_SUFFIX, LEAVE, SUGGESTION
@@ -25,6 +26,8 @@ INFO = {
     "headers": True,
     "max_payload": 10_000,
 }
+# with these, a client sends no probe
+LEVEL = {"mq9_level": FEATURE_LEVEL, "go": f"mq9 level {FEATURE_LEVEL}"}
 
 
 class PathServer:
@@ -35,7 +38,14 @@ class PathServer:
     ) -> None:
         self.tls, self.is_tls_first = tls, is_tls_first
         # None removes a field
-        self.info = {**INFO, "host": "::", "cluster": "ours", "auth_required": True, **info}
+        self.info = {
+            **INFO,
+            **LEVEL,
+            "host": "::",
+            "cluster": "ours",
+            "auth_required": True,
+            **info,
+        }
         self.is_closing = False  # like a load balancer without brokers
         self.is_silent = False  # like a hung broker
         self.delay_s = 0.0  # before the greeting

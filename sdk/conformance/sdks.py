@@ -149,7 +149,6 @@ LANGUAGES: Final = ("python", *PROGRAMS)
 # Behaviours that a client does not have, with the reason. The table of the suite shows them.
 EXCEPTIONS: Final[dict[str, dict[str, str]]] = {
     "rust": {
-        "C21": "the NATS library drops the fields of INFO that it does not know",
         "P5": "the client repeats all requests after an error of the server, also the one that has caused it",
     },
     "go": {

@@ -3,18 +3,16 @@
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
 import mq9
-from mq9.common.config.features import ANSWER_RECORDS, FEATURE_LEVEL
 from mq9.testing.server import MemoryServer
 from sdk.conformance.driver import DEADLINE_S, Driver, DriverError
 from sdk.conformance.sealed import PLANNER, TRANSLATOR
 from sdk.conformance.stepping import client, clocked, new_box, next_question, run_step, until
-from tests.support.releases import BY_NAME, packages_of, running_in
-from tests.support.server import COMMAND, ServerProcess
+from tests.client.proxy import Proxy
 from tests.support.tenants import key_of, tenant_lines, user_line, write_document
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(90, func_only=True)]
@@ -123,54 +121,20 @@ async def deferred(task: Any) -> None:
     assert status.failed_attempts == 0
 
 
-async def test_approvers_wait_for_the_upgrade(clocked: MemoryServer, client: Any) -> None:
-    """S92: the function gets no error, and the task asks once all brokers enforce approvers."""
-    cluster = cast(Any, clocked.server.broker.cluster)  # its level is read-only
-    cluster.feature_level = ANSWER_RECORDS - 1
-    box = await new_box(client, max_deliver=1)
-    worker, task = await client.work(box), await client.submit(box, "order")
-    assert await (await worker.event("run")).approve("Refund?", approvers=["ana"]) is None
-    await deferred(task)
-    cluster.feature_level = FEATURE_LEVEL
-    clocked.advance(31)
-    await (await worker.event("run")).approve("Refund?", approvers=["ana"])
-    assert (await open_question(task)).approvers == ["ana"]
-
-
-@pytest.fixture(scope="module")
-def release_0_10(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
-    """The last broker that ignores `approvers` and `on_behalf_of`."""
-    directory = tmp_path_factory.mktemp("release")
-    packages = packages_of(BY_NAME["0.10"], directory / "packages")
-    server = ServerProcess(directory, command=[*running_in(packages), *COMMAND]).start()
-    yield server
-    server.stop()
-
-
-async def test_earlier_broker_gets_no_approvers(release_0_10: ServerProcess, sdk: Driver) -> None:
-    """S92: neither approvers nor a claim reach a broker that would drop them."""
-    client = await sdk.connect(release_0_10.url)
-    box = await new_box(client, max_deliver=1)
-    worker, restricted = await client.work(box), await client.submit(box, "order")
-    assert await (await worker.event("run")).ask("Refund?", approvers=["ana"]) is None
-    await deferred(restricted)
-    async with mq9.connect(release_0_10.url) as reader:
-        states = {event.state async for event in reader.task(restricted.id).events(follow=False)}
-    assert states == {"submitted", "working"}
-    await restricted.cancel()
-
-    task = await client.submit(box, "order")
-    await (await worker.event("run")).ask("Refund?")
-    await open_question(task)
-    with pytest.raises(DriverError, match=r"newest release.*UNAVAILABLE"):
-        await task.answer("yes", on_behalf_of="Bob")
-    assert await task.answer("yes")
-    run = await worker.event("run")
-    assert await run.ask("Refund?") == "yes"
-    answered = await run.last_answer()
-    assert (answered.user, answered.time_ms, answered.is_default) == ("", 0, False)
-    await run.finish(None)
-    await task.result()
+async def test_approvers_wait_for_the_upgrade(clocked: MemoryServer, sdk: Driver) -> None:
+    """S92: the function gets no error, and the task asks once the broker enforces approvers."""
+    async with Proxy(clocked.port) as proxy:
+        proxy.changed_replies = {b'"answers":': b'"unknown":'}
+        client = await sdk.connect(proxy.url)
+        box = await new_box(client, max_deliver=1)
+        worker, task = await client.work(box), await client.submit(box, "order")
+        assert await (await worker.event("run")).approve("Refund?", approvers=["ana"]) is None
+        await deferred(task)
+        proxy.changed_replies = {}
+        clocked.advance(31)
+        await (await worker.event("run")).approve("Refund?", approvers=["ana"])
+        assert (await open_question(task)).approvers == ["ana"]
+        await client.close()
 
 
 @pytest.mark.parametrize("has_step", [False, True], ids=["snapshot", "journal"])

@@ -39,8 +39,8 @@ async def earlier(shared_server: ServerProcess) -> AsyncIterator[EarlierRelease]
 
 
 async def test_broker_with_a_level_gets_no_probe(earlier: EarlierRelease, sdk: Driver) -> None:
-    """C21: INFO is enough."""
-    earlier.hides_level, earlier.reply = False, releases.OF_0_10
+    """C20: INFO is enough."""
+    earlier.changed_replies, earlier.reply = {}, releases.OF_0_10
     assert await new_box(await sdk.connect(earlier.url))
     assert not earlier.probes
 

@@ -4,10 +4,8 @@ from typing import Any
 
 import pytest
 
-from sdk.conformance.broker import ScriptedBroker
-from sdk.conformance.driver import Driver, DriverError
+from sdk.conformance.driver import DriverError
 from sdk.conformance.scripted_calls import broker
-from tests.support.nats_server import NatsServer
 
 __all__ = ["broker"]  # a fixture
 
@@ -40,14 +38,3 @@ async def test_until_empty_waits_for_a_rate_limit(client: Any, box: str) -> None
     for _ in range(2):
         await (await worker.event("run")).finish(None)
     await worker.wait()
-
-
-async def test_older_broker_is_named_as_the_cause(
-    sdk: Driver, nats_server: NatsServer, broker: ScriptedBroker
-) -> None:
-    """K24: the reply is that of release 0.8."""
-    text = "invalid request: Expected `str | array | null`, got `object` - at `$.tags`"
-    broker.replies.append({"error": text, "code": "INVALID_REQUEST"})
-    client = await sdk.connect(nats_server.url)
-    with pytest.raises(DriverError, match="knows no fixed tags, and must be upgraded"):
-        await client.fetch("box~k3y", **ALERTS)

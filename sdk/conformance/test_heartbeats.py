@@ -133,7 +133,7 @@ async def link(nats_server: NatsServer) -> AsyncIterator[Proxy]:
 
 @pytest.fixture
 async def broker(nats_server: NatsServer) -> AsyncIterator[ScriptedBroker]:
-    """It leases agents whose name begins with "leased", but knows no KEEPALIVE, and cannot unregister an agent."""
+    """It leases agents whose name begins with "leased", but cannot unregister an agent."""
 
     def answer(request: dict[str, Any]) -> dict[str, Any]:
         subject, name = request["subject"], request["body"].get("name", "")
@@ -141,8 +141,6 @@ async def broker(nats_server: NatsServer) -> AsyncIterator[ScriptedBroker]:
             return {"error": "the mailbox does not exist", "code": "MAILBOX_NOT_FOUND"}
         if ".MSG.FETCH." in subject:
             return NO_MESSAGES
-        if subject.endswith(".KEEPALIVE"):
-            return {"error": "unknown command", "code": "UNKNOWN_COMMAND"}
         if subject.endswith(".UNREGISTER"):
             return {"error": "the disk has failed", "code": "STORAGE_FAILED"}
         leased = {"leased": True} if name.startswith("leased") else {}
@@ -166,19 +164,6 @@ async def requests(broker: ScriptedBroker, verb: str, at_least: int = 0) -> list
             broker.received.clear()
             await broker.received.wait()
     return found
-
-
-async def test_broker_without_keepalive(link: Proxy, broker: ScriptedBroker, sdk: Driver) -> None:
-    """A17: each agent sends a REPORT, also one that was leased before a rollback of the broker."""
-    client = await sdk.connect(link.url, **PATIENT)
-    names = ["leased", "plain"]
-    agents = [await client.agent(name, "Files letters") for name in names]
-    await reconnect(link, client, agents[0])
-    assert (
-        sorted(each["body"]["name"] for each in await requests(broker, "REPORT", at_least=2))
-        == names
-    )
-    assert len(await requests(broker, "KEEPALIVE")) == 1
 
 
 async def test_failed_unregister_ends_the_lease(

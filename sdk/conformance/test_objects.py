@@ -208,13 +208,10 @@ async def test_only_the_seal_makes_a_reference(sdk: Driver, nats_server: NatsSer
             assert await task.result() == expected
 
 
-async def test_limits(sdk: Driver, nats_server: NatsServer, file: Path) -> None:
-    """B6: a broker without an object store must be upgraded. The client loads no result above 256 MiB."""
+async def test_limits(sdk: Driver, nats_server: NatsServer) -> None:
+    """B6: the client loads no result above 256 MiB."""
     async with scripted_broker(nats_server) as broker:
         client = await sdk.connect(nats_server.url)
-        broker.answer = lambda _: {"error": "unknown command", "code": "UNKNOWN_COMMAND"}
-        with pytest.raises(DriverError, match=r"(?i)upgrade.*PAYLOAD_TOO_LARGE"):
-            await client.send("box", file)
         status = {
             "error": "",
             "state": "completed",

@@ -112,8 +112,7 @@ class SparseMailbox:
     PAGE = 3
     SCAN = 100_000
 
-    def __init__(self, *, has_cursors: bool) -> None:
-        self._has_cursors = has_cursors
+    def __init__(self) -> None:
         self.info_id = 3  # The messages after this id arrive after the reply to an INFO.
 
     def answer(self, request: dict[str, Any]) -> dict[str, Any]:
@@ -129,9 +128,9 @@ class SparseMailbox:
         page = [msg_id for msg_id in ids if msg_id < first_id + self.SCAN][: self.PAGE]
         next_id = page[-1] + 1 if len(page) == self.PAGE else first_id + self.SCAN
         reply = self._reply(page)
-        if self._has_cursors and next_id <= self.IDS[-1]:
+        if next_id <= self.IDS[-1]:
             reply["next"] = next_id
-        if self._has_cursors and body.get("paged"):
+        if body.get("paged"):
             reply["last_msg_id"] = self.IDS[-1]
         return reply
 
@@ -149,12 +148,11 @@ class SparseMailbox:
         return {"error": "", "messages": messages}
 
 
-@pytest.mark.parametrize("has_cursors", [True, False], ids=["cursors", "older broker"])
 async def test_equal_times_and_empty_pages(
-    sdk: Driver, nats_server: NatsServer, broker: ScriptedBroker, has_cursors: bool
+    sdk: Driver, nats_server: NatsServer, broker: ScriptedBroker
 ) -> None:
-    """K12, K23: each start position gives all later messages, also with a broker of 0.8."""
-    mailbox = SparseMailbox(has_cursors=has_cursors)
+    """K12, K23: each start position gives all later messages."""
+    mailbox = SparseMailbox()
     broker.answer = mailbox.answer
     client = await sdk.connect(nats_server.url)
     ids = list(SparseMailbox.IDS)
@@ -173,20 +171,7 @@ async def test_equal_times_and_empty_pages(
     mailbox.info_id = ids[-1]
     assert await rest_of(await client.query_all("box", tags=["rare"])) == ids
     assert await rest_of(await client.query_all("box", tags=["rare"], since=TIME_MS)) == ids[1:]
-    if has_cursors:
-        assert ids_of(await client.query("box", tags=["rare"])) == ids
-
-
-async def test_python_loop_ends_on_a_busy_older_broker(
-    nats_server: NatsServer, broker: ScriptedBroker
-) -> None:
-    """K23: the CLI reads with this loop, so new messages must not keep it running."""
-    mailbox = SparseMailbox(has_cursors=False)
-    mailbox.info_id = 7
-    broker.answer = mailbox.answer
-    async with mq9.connect(nats_server.url) as client:
-        messages = [each async for each in client.query_all("box", tags=["rare"])]
-    assert ids_of(messages) == list(range(1, 8))
+    assert ids_of(await client.query("box", tags=["rare"])) == ids
 
 
 async def test_watch_with_tags_reads_each_message_once(

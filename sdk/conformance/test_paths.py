@@ -30,13 +30,13 @@ async def connected(sdk: Driver, url: str | list[str], **options: Any) -> Any:
     return client
 
 
-@pytest.mark.parametrize("way", ["tunnel", "service", "older", "ignore"])
+@pytest.mark.parametrize("way", ["tunnel", "service", "unknown port", "ignore"])
 async def test_client_stays_on_its_path(new_server: NewServer, sdk: Driver, way: str) -> None:
     """C11: neither a suggestion nor an outage makes the client dial an announced address."""
     info: Any = {
         "tunnel": RELAYED,
         "service": {"server_ip": "127.0.0.9"},
-        "older": {"client_port": None},
+        "unknown port": {"client_port": None},
     }.get(way, {})
     first, other = await new_server(**info), await new_server()
     first.announce(other, first if way == "ignore" else f"127.0.0.9:{first.port}")

@@ -7,11 +7,9 @@ import pytest
 
 import mq9
 from mq9.testing.server import MemoryServer
-from sdk.conformance.broker import scripted_broker
 from sdk.conformance.driver import Driver, DriverError
 from sdk.conformance.sealed import PLANNER, TRANSLATOR
 from sdk.conformance.stepping import client, clocked, new_box, run_step, until
-from tests.support.nats_server import NatsServer
 from tests.support.pausing import PAUSE, report
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
@@ -59,17 +57,6 @@ async def test_filter_for_warnings(clocked: MemoryServer, client: Any) -> None:
     [found] = (await client.task_list(box, warnings=True)).tasks
     assert (found.id, found.warnings) == (warned.id, 1)
     assert (await client.task_count(box, warnings=True)).total == 1
-
-
-async def test_earlier_broker_ignores_the_filter(sdk: Driver, nats_server: NatsServer) -> None:
-    """S71: it returns tasks without warnings."""
-    task = {"task": "t1", "state": "working", "generation": 2, "attempt": 1}
-    task |= {"created_ms": 1, "updated_ms": 2}
-    async with scripted_broker(nats_server) as broker:
-        broker.answer = lambda _: {"error": "", "tasks": [task], "filtered": True}
-        caller = await sdk.connect(nats_server.url)
-        with pytest.raises(DriverError, match="upgrade the broker"):
-            await caller.task_list("box", warnings=True)
 
 
 @SEALS

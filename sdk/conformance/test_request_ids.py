@@ -50,7 +50,7 @@ async def test_each_change_keeps_its_id(
 async def test_broker_that_ignores_the_id(
     sdk: Driver, nats_server: NatsServer, broker: ScriptedBroker
 ) -> None:
-    """T5: the reply was lost between two brokers of release 0.9."""
+    """T5: the reply was lost between two brokers."""
     client = await sdk.connect(nats_server.url)
     broker.replies += [OUTCOME_UNKNOWN, {"error": "message not found", "code": "MESSAGE_NOT_FOUND"}]
     await client.delete("box", 1)

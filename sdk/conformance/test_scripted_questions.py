@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from sdk.conformance.broker import ScriptedBroker
-from sdk.conformance.driver import Driver, DriverError
+from sdk.conformance.driver import Driver
 from sdk.conformance.scripted_calls import broker, client, group_reply, items, task_reply  # noqa: F401  # fixtures
 from sdk.conformance.sealed import driver_with_log
 from tests.support.nats_server import NatsServer
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_
 
 
 async def test_questions_of_a_group(client: Any, broker: ScriptedBroker) -> None:
-    """N3: the loop reads all pages, and omits tasks that are answered or deleted. An older broker is an error."""
+    """N3: the loop reads all pages, and omits tasks that are answered or deleted."""
     listed = [{"index": index, "task": f"t{index}", "generation": 3} for index in range(3)]
     pages = {0: (listed[:2], 2), 2: ([], 3), 3: (listed[2:], 4), 4: ([], 4)}
     asked = [{"generation": 3, "state": "input-required", "time_ms": 1, "event": "Why?"}]
@@ -39,9 +39,6 @@ async def test_questions_of_a_group(client: Any, broker: ScriptedBroker) -> None
     assert [
         (task.id, task.question) for task in await items(await group.questions(follow=False))
     ] == [("box/t2", "Why?")]
-    broker.answer = lambda _: group_reply(0)
-    with pytest.raises(DriverError, match=r"must be upgraded.*INVALID_REQUEST"):
-        await items(await group.questions())
 
 
 async def test_warning_about_a_question(

@@ -7,10 +7,8 @@ import pytest
 
 from mq9.nats.encoder import error
 from mq9.nats.replies import publish
-from sdk.conformance.broker import NO_MESSAGES, scripted_broker
 from sdk.conformance.driver import DEADLINE_S, Driver
 from sdk.conformance.tap import Tap
-from tests.support.nats_server import NatsServer
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
 
@@ -206,39 +204,3 @@ async def test_message_on_its_way_at_the_end(
     await ending
     (message,) = await client.fetch(box, group_name="g", max_wait_s=10)
     assert (message.msg_id, message.deliveries) == (2, 1)
-
-
-@pytest.mark.parametrize("rejects", [False, True])
-async def test_broker_without_windows(
-    sdk: Driver, nats_server: NatsServer, *, rejects: bool
-) -> None:
-    """K17: the broker rejects a window, or replies as to an ordinary FETCH. The consumer tries it once, and misses nothing."""
-    waiting = [
-        {"msg_id": msg_id, "payload": "YQ==", "fence": f"f{msg_id}", "deliveries": 1}
-        for msg_id in range(6, 0, -1)
-    ]
-
-    def answer(request: dict[str, Any]) -> Any:
-        if ".MSG.FETCH." not in request["subject"]:
-            return {"error": ""}
-        if rejects and "window" in request["body"]["config"]:
-            return {
-                "error": "invalid request: `window` needs the newest release",
-                "code": "INVALID_REQUEST",
-            }
-        return {"error": "", "messages": [waiting.pop()]} if waiting else NO_MESSAGES
-
-    async with scripted_broker(nats_server) as broker:
-        broker.answer = answer
-        client = await sdk.connect(nats_server.url, timeout_s=DEADLINE_S)
-        worker = await client.work("box~token", ack_wait_s=600)
-        for msg_id in range(1, 7):
-            run = await worker.event("run")
-            assert run.message.msg_id == msg_id
-            await run.finish(None)
-        await worker.drain()
-        await client.close()
-    bodies = [request["body"] for request in broker.requests]
-    assert len([body for body in bodies if body.get("config", {}).get("window")]) == 1
-    acks = [body for body in bodies if "config" not in body and "outcome" not in body]
-    assert {msg_id for body in acks for msg_id in body["msg_ids"]} == set(range(1, 7))

@@ -24,6 +24,8 @@ class Proxy:
         # the first reply with one of these texts sets `lose_replies`
         self.lose_from: tuple[bytes, ...] = ()
         self.lose_requests_from: tuple[bytes, ...] = ()  # the same for requests
+        # texts in the data of the server, each with a replacement of the same length
+        self.changed_replies: dict[bytes, bytes] = {}
         self.dropped = bytearray()
         self.has_dropped = asyncio.Event()
 
@@ -67,6 +69,11 @@ class Proxy:
         """Keep the open connections open, but transfer no more data on them."""
         for link in self._links:
             link.frozen = True
+
+    def changed(self, data: bytes) -> bytes:
+        for text, replacement in self.changed_replies.items():
+            data = data.replace(text, replacement)
+        return data
 
     async def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         link = _Link(self, reader, writer)
@@ -120,7 +127,7 @@ class _Link:
                 self._proxy.dropped += data
                 self._proxy.has_dropped.set()
                 continue
-            writer.write(data)
+            writer.write(self._proxy.changed(data) if from_server else data)
             await writer.drain()
         self.close()
 

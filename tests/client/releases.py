@@ -30,19 +30,18 @@ def is_probe(subject: bytes, payload: bytes) -> bool:
 
 
 class EarlierRelease(Proxy):
-    """Removes `mq9_level` from INFO, and answers the probe with `reply`, or not at all for None."""
+    """Hides the level in INFO, and answers the probe with `reply`, or not at all for None."""
 
     def __init__(self, port: int, reply: dict[str, Any] | None) -> None:
         super().__init__(port)
         self.reply = reply
-        self.hides_level = True
+        self.changed_replies = {b'"mq9_level":': b'"no_level_":', b'"go":"mq9': b'"go":"not'}
         self.probes: list[Publish] = []
         self.requests: list[Publish] = []  # all others
 
     async def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await super()._accepted(
-            cast("asyncio.StreamReader", _FromClient(self, reader, writer)),
-            cast("asyncio.StreamWriter", _ToClient(self, writer)),
+            cast("asyncio.StreamReader", _FromClient(self, reader, writer)), writer
         )
 
 
@@ -76,16 +75,3 @@ class _FromClient:
             sid = next(sid for start, sid in self._sids.items() if probe.reply.startswith(start))
             payload = json.dumps(self._proxy.reply).encode()
             self._writer.write(encoder.msg(probe.reply, sid, b"", payload))
-
-
-class _ToClient:
-    def __init__(self, proxy: EarlierRelease, writer: asyncio.StreamWriter) -> None:
-        self._proxy, self._writer = proxy, writer
-
-    def write(self, data: bytes) -> None:
-        if self._proxy.hides_level and data.startswith(b"INFO "):
-            data = data.replace(b'"mq9_level":', b'"unknown":', 1)
-        self._writer.write(data)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._writer, name)

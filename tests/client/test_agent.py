@@ -193,27 +193,6 @@ async def test_name_that_is_no_address_exists(client: mq9.Client, name: str) -> 
         assert (await me.receive()).text == "for the agent"
 
 
-async def test_agent_has_the_address_of_earlier_releases_too(
-    client: mq9.Client, shared_server: ServerProcess, name: str
-) -> None:
-    """They made it from the Latin letters and digits of the name."""
-    earlier = name.lower().replace(" ", ".")
-    async with client.agent(name) as me, mq9.connect(shared_server.url) as other:
-        with pytest.warns(DeprecationWarning, match=me.address):
-            task = await other.submit(earlier, "one")
-        assert task.id.startswith(f"{me.address}/")
-        assert [message.text for message in await other.fetch(earlier, group_name="g")] == ["one"]
-        await other.ack(earlier, "g", 1)
-        async with (
-            client.agent(name.replace(" ", "-")) as second,
-            mq9.connect(shared_server.url) as third,
-        ):
-            with pytest.raises(mq9.NotFound):  # earlier releases gave both agents the same mailbox
-                await third.send(earlier, "for whom?")
-            await client.mailbox_remove(second.address)
-        await client.mailbox_remove(me.address)
-
-
 async def test_agent_keeps_the_mail_of_earlier_releases(client: mq9.Client, name: str) -> None:
     """They made the address from the Latin letters and digits of the name, and the mailbox had no owner."""
     earlier = name.lower().replace(" ", ".")

@@ -3,10 +3,11 @@
 import asyncio
 import inspect
 import json
+from typing import Any
 
 import pytest
 
-from mq9 import Consumer, Message, Mq9Client, Mq9Error, Priority
+from mq9 import Client, Consumer, Message, Mq9Client, Mq9Error, Priority
 from tests.support.server import ServerProcess
 
 
@@ -102,3 +103,18 @@ async def test_program_for_the_published_sdk_runs_unchanged(shared_server: Serve
         assert [agent.get("mailbox") for agent in agents] == [address]
         assert isinstance(agents, list)
         await client.agent_unregister(address)
+
+
+@pytest.mark.anyio
+async def test_published_client_has_the_options_of_the_client(
+    shared_server: ServerProcess,
+) -> None:
+    client: Any
+    async with Mq9Client(shared_server.url) as client:
+        assert all(isinstance(client, kind) for kind in (Client, Mq9Client))
+        box = await client.mailbox_create(name="published.options", ttl=300, exist_ok=True)
+        first = await client.send(box, "x", headers={"a": "b"}, msg_id="same", tags=["t"])
+        assert (await client.send(box, "x", msg_id="same")).duplicate
+        (message,) = await client.fetch(box, deliver="earliest", tags=["t"])
+        assert (message.msg_id, message.headers) == (first, {"a": "b"})
+        assert (await client.mailbox_info(box)).messages == 1

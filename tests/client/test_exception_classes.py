@@ -13,8 +13,9 @@ from typing import Any
 import pytest
 
 import mq9
-from mq9.client.replay.classes import UnknownClass
+from mq9.client.replay.classes import UnknownClass, loaded_class
 from mq9.client.replay.stored_errors import restored_error, stored_error
+from mq9.common.files.exact_json import LongFloat
 from mq9.testing import ScriptError, simulate
 from tests.support.real_time import pause_for
 
@@ -149,3 +150,36 @@ assert "xml.sax" not in sys.modules
 assert isinstance(restored_error(row | {"type": "migrate:Failed", "global": True}), OSError)
 """
     subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
+
+
+@pytest.mark.parametrize(
+    ("failure", "module"),
+    [
+        (mq9.TaskFailed("no funds"), "mq9.client.task"),
+        (mq9.RetryLater(5), "mq9.client.running_task"),
+    ],
+)
+def test_error_of_mq9_with_an_earlier_module(failure: Exception, module: str) -> None:
+    kind = type(failure)
+    row = json.dumps(stored_error(failure)).replace(f"{kind.__module__}:", f"{module}:")
+    assert type(restored_error(json.loads(row))) is kind
+
+
+@pytest.mark.parametrize(
+    ("name", "kind"),
+    [
+        ("mq9.client.content.Content", mq9.Content),
+        ("mq9.client.message:Mailbox", mq9.Mailbox),
+        ("mq9.exact_json.LongFloat", LongFloat),
+    ],
+)
+def test_type_of_mq9_with_an_earlier_module(name: str, kind: type) -> None:
+    assert loaded_class(name) is kind
+
+
+@pytest.mark.parametrize(
+    "name", ["shop.content.Content", "mq9.cli.gone.Content", "mq9.client.gone.Outer.Content"]
+)
+def test_namesake_is_no_moved_class_of_mq9(name: str) -> None:
+    with pytest.raises(LookupError):
+        loaded_class(name)

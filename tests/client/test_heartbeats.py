@@ -74,13 +74,11 @@ async def test_agents_report_only_if_the_broker_counts_fewer(scripted: Scripted)
     assert await scripted.beat(b'{"error":"","agents":2}') == ["KEEPALIVE"]
 
 
-async def test_agents_report_to_a_broker_without_keepalive(scripted: Scripted) -> None:
-    await scripted.start("ada")
-    assert await scripted.beat(failure("UNKNOWN_COMMAND"), OK) == ["KEEPALIVE", "REPORT"]
-    await scripted.start("bob", OK)
-    assert await scripted.beat(OK, OK) == ["REPORT", "REPORT"]
-    assert await scripted.beat(LEASED, LEASED) == ["REPORT", "REPORT"]  # it is upgraded
-    assert await scripted.beat(b'{"error":"","agents":2}') == ["KEEPALIVE"]
+async def test_agent_reports_until_it_has_the_lease(scripted: Scripted) -> None:
+    await scripted.start("ada", OK)
+    assert await scripted.beat(OK) == ["REPORT"]
+    assert await scripted.beat(LEASED) == ["REPORT"]
+    assert await scripted.beat(b'{"error":"","agents":1}') == ["KEEPALIVE"]
 
 
 async def test_agent_that_cannot_unregister_lapses_with_the_old_lease(scripted: Scripted) -> None:

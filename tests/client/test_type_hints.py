@@ -153,3 +153,8 @@ def test_error_names_the_type_that_is_needed(run: Run, name: str) -> None:
         mq9.Mq9Error, match=r"'Decimal' is not defined.*outside of `if TYPE_CHECKING`"
     ):
         run(FAILING[name])
+
+
+def test_step_with_a_keyword_of_its_function(run: Run) -> None:
+    call = "task.step('s', plain, item, None, rate=None)"
+    assert run(f"async def work(item: Item, task): return await {call}") == {"count": 2}

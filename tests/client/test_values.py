@@ -1,5 +1,6 @@
 """Values and their bytes: what a program sends arrives unchanged, or is an error."""
 
+import asyncio
 import dataclasses
 import datetime as dt
 import enum
@@ -234,3 +235,25 @@ def test_reasons_of_other_types_become_text() -> None:
     assert mq9.TaskFailed(ValueError("no such city")).reason == "no such city"
     with pytest.raises(ValueError, match="delay_s"):
         mq9.RetryLater(-1)
+
+
+@pytest.mark.anyio
+async def test_sets_and_bytes_work_in_all_values_of_a_task(
+    client: mq9.Client, box: mq9.Mailbox
+) -> None:
+    value, arrived = {"tags": {"a"}, "data": b"\xff"}, {"tags": ["a"], "data": "/w=="}
+
+    async def run(given: dict[str, Any], task: mq9.RunningTask) -> Any:
+        await task.progress(value)
+        if task.snapshot is None:
+            await task.save(value)
+        return [given, await task.ask(value), task.snapshot, b"hi"]
+
+    with pytest.warns(DeprecationWarning, match="JSON with"):  # noqa: PT031  # each step warns
+        async with asyncio.timeout(60), client.work(box, run):
+            task = await client.submit(box, value)
+            async for event in task.events():
+                if event.state == "input-required":
+                    assert event.value == arrived
+                    assert await task.answer(value)
+            assert await task.result() == [arrived, arrived, arrived, "aGk="]

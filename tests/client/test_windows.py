@@ -1,7 +1,6 @@
 """Windows of consumers: messages arrive without requests, and none is lost or repeated if the broker or the connection fails."""
 
 import asyncio
-import json
 from collections import Counter
 from collections.abc import Callable
 from typing import Any, cast
@@ -18,65 +17,6 @@ from tests.client.server import MESSAGE, ScriptedServer
 from tests.support.server import ServerProcess
 
 pytestmark = pytest.mark.anyio
-
-
-class OldBroker(ScriptedServer):
-    """A broker that ignores `window`, and replies to each FETCH with one message."""
-
-    def __init__(self, *, rejects: bool) -> None:
-        super().__init__()
-        self.rejects = rejects
-        self.fetched = 0
-        self.windows = 0
-        self.acked: set[int] = set()
-
-    def _answer(self, frame: object, writer: asyncio.StreamWriter) -> None:
-        if not isinstance(frame, Publish):
-            super()._answer(frame, writer)
-            return
-        body = json.loads(frame.payload or b"{}")
-        reply: dict[str, Any] = {"error": "", "messages": []}
-        if b".MSG.ACK." in frame.subject:
-            self.acked.update(body["msg_ids"])
-        elif b".MSG.FETCH." in frame.subject:
-            is_window = bool(body["config"].get("window"))
-            self.windows += is_window
-            if self.rejects and is_window:
-                reply = {
-                    "error": "invalid request: `window` needs the newest release",
-                    "code": "INVALID_REQUEST",
-                }
-            elif self.fetched < 20:
-                self.fetched += 1
-                reply["messages"] = [
-                    {
-                        "msg_id": self.fetched,
-                        "payload": "YQ==",
-                        "priority": "normal",
-                        "fence": f"{self.fetched:x}",
-                    }
-                ]
-            else:
-                return  # it waits for messages
-        writer.write(encoder.msg(frame.reply, b"1", b"", json.dumps(reply).encode()))
-
-
-@pytest.mark.parametrize("rejects", [False, True])
-async def test_a_consumer_works_with_a_broker_without_windows(*, rejects: bool) -> None:
-    async with (
-        OldBroker(rejects=rejects) as broker,
-        mq9.connect(f"nats://{broker.address}") as client,
-    ):
-        seen = []
-        async with asyncio.timeout(30), client.consume("box") as consumer:
-            async for message in consumer:
-                seen.append(message.msg_id)
-                if len(seen) == 20:
-                    break
-        assert seen == list(range(1, 21))
-        # the program has left the loop with the last message
-        assert broker.acked == set(range(1, 20))
-        assert broker.windows == 1
 
 
 class Reader:

@@ -1,5 +1,6 @@
 """The transport for kombu and the result backend, without workers."""
 
+import asyncio
 import secrets
 import socket
 import subprocess
@@ -26,6 +27,7 @@ from mq9.integrations.celery.masks import without_secrets
 from mq9.integrations.celery.router import Binding
 from mq9.integrations.celery.scheduled import delayed_tasks
 from mq9.integrations.celery.target import read_target
+from tests.client.releases import OF_0_10, EarlierRelease
 from tests.support.certificates import Authority
 from tests.support.real_time import block_for
 from tests.support.server import ServerProcess
@@ -477,6 +479,15 @@ def test_report_hides_the_key_of_a_backend_that_is_not_loaded() -> None:
     program = "from celery import Celery; print(Celery(broker='memory://', backend='mq9://secret@a').bugreport())"
     report = subprocess.check_output([sys.executable, "-c", program], text=True)
     assert (report.count("mq9://**@a"), "secret" in report) == (2, False)
+
+
+@pytest.mark.anyio
+async def test_old_broker_is_an_operational_error(shared_server: ServerProcess) -> None:
+    async with EarlierRelease(shared_server.port, OF_0_10) as earlier:
+        connection = Connection(earlier.url.replace("nats:", "mq9:"))
+        with pytest.raises(OperationalError, match="upgrade the brokers first"):
+            await asyncio.to_thread(connection.ensure_connection, max_retries=0)
+    assert earlier.requests == []
 
 
 def test_missing_broker_is_an_operational_error() -> None:

@@ -1,6 +1,7 @@
 """Nothing becomes public by accident: the manual has each public name, setting and flag.
 
-A Python name that is only for other modules of mq9 gets an underscore, or is marked with `internal`.
+A Python name that is only for other modules of mq9 gets an underscore, or is listed in
+scripts/internal_names.py.
 """
 
 import ast
@@ -11,9 +12,9 @@ from functools import cache
 import pytest
 
 import mq9
-from mq9.client.runtime.internal_names import internal_names
 from scripts import surface
-from scripts.docs_site import DOCS
+from scripts.docs_site import DOCS, api_entry
+from scripts.internal_names import internal_names
 from tests.tidy.sources import python
 
 FOR_USERS = ("start", "build", "connect", "run", "reference")
@@ -68,6 +69,12 @@ def test_manual_has_each_public_name() -> None:
 
 def test_internal_names_exist() -> None:
     assert not [(kind, name) for kind in CLASSES for name in internal_names(kind) - _names(kind)]
+
+
+def test_site_and_surface_omit_internal_names() -> None:
+    entry = api_entry("mq9.Client")
+    assert ('"!^on_loop$"' in entry, "send$" in entry) == (True, False)
+    assert "mq9.Client.on_loop" not in surface.FILE.read_text()
 
 
 def _flags(line: str) -> set[str]:

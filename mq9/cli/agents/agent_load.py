@@ -22,7 +22,6 @@ from mq9.cli.common.pipeline import async_iterator, pipelined
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import DISCOVER_DEPTH_MAX, DISCOVER_LIMIT_MAX
 from mq9.errors import Forbidden, RequestError, error
-from mq9.protocol.agent_names import address_of
 
 if TYPE_CHECKING:
     from mq9.cli.common.command import Session
@@ -124,7 +123,7 @@ class AgentLoader:
             is_changed = await _check_replacement(client, found, body)
             if not found.url:
                 body |= self._mark_of_file(found.body)
-            await _send_registration(client, found.name, body)
+            await client.agent_register(body, timeout_s=TIMEOUT_FACTOR * client.timeout_s)
         except RequestError as failure:
             self.reader.problems.append(
                 Problem(found.place, found.name, failure, exits.exit_code(failure))
@@ -133,17 +132,6 @@ class AgentLoader:
         self.registered.append(found.name)
         if is_changed:
             self.replaced.append(found.name)
-
-
-async def _send_registration(client: Client, name: str, body: dict[str, Any]) -> None:
-    timeout_s = TIMEOUT_FACTOR * client.timeout_s
-    try:
-        await client.agent_register(body, timeout_s=timeout_s)
-    except RequestError as failure:
-        if failure.code != "INVALID_ADDRESS" or body.get("mailbox"):
-            raise
-        # An older broker does not derive the address from the name.
-        await client.agent_register({**body, "mailbox": address_of(name)}, timeout_s=timeout_s)
 
 
 async def _all_agents(client: Client) -> AsyncIterator[dict[str, Any]]:

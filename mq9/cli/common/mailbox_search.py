@@ -5,7 +5,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from mq9.cli.common.parameters import argument
 from mq9.common.config.bounds import internal_bound
-from mq9.errors import error
 
 if TYPE_CHECKING:
     from mq9.client.client import Client
@@ -36,9 +35,5 @@ async def mailboxes_having(client: Client, what: str) -> dict[str, Any]:
     """
     found = {}
     async for mailbox in find_mailboxes(client, all=True, having=what):
-        if what not in mailbox:
-            raise error(
-                "INVALID_REQUEST", reason="this list needs a newer broker; name one mailbox"
-            )
         found[mailbox["mail_address"]] = mailbox[what]
     return dict(sorted(found.items()))

@@ -60,7 +60,7 @@ class Endpoint(NamedTuple):
                 raise error(
                     "UNAVAILABLE", reason=f"no monitoring pages of {self}: {problem}; see --monitor"
                 ) from None
-            port = _MONITOR_PORT  # The broker is of an earlier release, or is still starting.
+            port = _MONITOR_PORT  # The broker may still be starting.
         return f"http://{self.at(port)}"
 
     def info(self, timeout_s: float) -> dict[str, Any]:

@@ -14,7 +14,6 @@ from mq9.client.data.message import Message
 from mq9.client.data.reference import OBJECT
 from mq9.client.data.sealing import header
 from mq9.client.data.wire import message_from, take_context
-from mq9.errors import RequestError
 
 # With these headers, the broker runs a task again. Such a message is not exported, because after an
 # import it would be an empty or a repeated input.
@@ -63,17 +62,7 @@ class Export:
     async def _print_delayed(self) -> None:
         after = None
         while after != "":  # The last page has an empty `next`.
-            try:
-                page = await self._client.command(
-                    "MSG.DELAYED", self._address, fields={"after": after}
-                )
-            except RequestError as failure:
-                if failure.code != "UNKNOWN_COMMAND":
-                    raise
-                output.note(
-                    "the delayed messages are missing: a broker of an earlier release cannot list them"
-                )
-                return
+            page = await self._client.command("MSG.DELAYED", self._address, fields={"after": after})
             for message in map(message_from, page["messages"]):
                 take_context(message)
                 await self._print(message)

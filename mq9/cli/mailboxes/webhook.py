@@ -9,7 +9,6 @@ from mq9.cli.common.command import MailboxSession, Session, command
 from mq9.cli.common.mailbox_search import mailboxes_having
 from mq9.cli.common.parameters import Verbs, argument, option
 from mq9.common.config.limits import SECRET_FILE_BYTES_MAX
-from mq9.errors import error
 
 app = Verbs(help="Call a URL when a mailbox has work and no waiting worker, or a task asks.")
 
@@ -52,9 +51,6 @@ async def set_(
     async with session.open(address) as client:
         reply = await client.command("WEBHOOK.SET", address, fields=fields)
     webhook = reply["webhook"]
-    if "events" not in webhook and set(event) - {_WORK_WAITING}:
-        reason = "the broker has an earlier release: it has set the webhook only for waiting work"
-        raise error("UNAVAILABLE", reason=reason)
     output.result(webhook, webhook["secret"], as_json=session.json)
 
 

@@ -65,7 +65,7 @@ from mq9.cli.tasks.input_lines import read_inputs
 from mq9.cli.tasks.late_answers import late_text
 from mq9.cli.tasks.task_pause import PAUSED, waiting_text
 from mq9.cli.tasks.task_search import SearchSession, addresses_of
-from mq9.cli.tasks.task_show import questions_in, tree_of
+from mq9.cli.tasks.task_show import questions_in
 from mq9.cli.tasks.task_values import (
     Answer,
     AnswerType,
@@ -389,7 +389,7 @@ async def _question(client: Client, task: TaskStatus) -> str:
     if task.state in ASKING:
         events = client.task(task.id).events(after=task.generation - 1, follow=False)
         return "".join([one_line(event.value) async for event in events if event.state in ASKING])
-    questions = questions_in(await tree_of(client.task(task.id)))
+    questions = questions_in(await client.task(task.id).tree())
     if not questions:
         return ""
     first = questions[0]
@@ -416,7 +416,7 @@ async def answer(
     words = read_payload(payload)
     async with session.client() as client:
         task = task_of(client, task_id)
-        found = [each for each in questions_in(await tree_of(task)) if question in (None, each.id)]
+        found = [each for each in questions_in(await task.tree()) if question in (None, each.id)]
         if len(found) > 1:
             raise click.UsageError(
                 "several questions are open; select one with --question, see `mq9 task show`"
@@ -460,7 +460,7 @@ async def signal(
 async def _answer_own(task: Task, words: bytes, kind: str | None, on_behalf_of: str) -> bool:
     """Answer the question that has been read through `task`."""
     # Without --type, the form of the question says what the words mean.
-    tree = await tree_of(task) if kind is None else ()
+    tree = await task.tree() if kind is None else ()
     question = tree[0].question if tree else None
     return await task.answer(answer_value(words, kind, question), on_behalf_of=on_behalf_of)
 

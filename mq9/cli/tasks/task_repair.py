@@ -330,17 +330,7 @@ async def _change_confirmed(
     """Ask with the number of the matching tasks, and then change these and no others."""
     from mq9.client.tasks import counted  # noqa: PLC0415  # --help does not need it
 
-    try:
-        lists = {
-            each: await counted.count_tasks(client, each, action, **options) for each in addresses
-        }
-    except RequestError as failure:
-        if "`with_tasks`" in failure.text:
-            failure.add_note(
-                "A confirmation needs the newest release on all brokers. "
-                "--yes changes all tasks that match."
-            )
-        raise
+    lists = {each: await counted.count_tasks(client, each, action, **options) for each in addresses}
     if total := sum(map(len, lists.values())):
         click.confirm(_question(action, total), abort=True)
     results: dict[str, CountedResult] = {}

@@ -39,13 +39,12 @@ from mq9.cli.tasks.task_values import (
     use_owner_token,
     with_codes,
 )
-from mq9.errors import Mq9Error
 from mq9.protocol.routing import Routing
 from mq9.protocol.schema_fields import SchemaField, fields_in, list_at, resolved
 from mq9.protocol.task_states import ENDED
 
 if TYPE_CHECKING:
-    from mq9 import Question, Step, Task, TaskEvent, TaskNode, TaskStatus
+    from mq9 import Question, Step, TaskEvent, TaskNode, TaskStatus
 
 app = click.Group()
 
@@ -96,7 +95,7 @@ async def show(
         if agent or not client.needs_credentials:
             await use_owner_token(client, address)
         status = await task.status()
-        tree = await tree_of(task)
+        tree = await task.tree()
         # These lines need the id as the user has written it.
         repairs = repair_lines(status) + remedy_lines(status, tree)
         reply = await task.reader.get(limit=0, details=True)
@@ -171,16 +170,6 @@ def _print_timeline(
         output.line(line)
     if hides_lines or texts.has_shortened:
         output.note("--all prints all steps with their complete results")
-
-
-async def tree_of(task: Task) -> Sequence[TaskNode]:
-    """Return the task and its descendants, or nothing if the broker has an earlier release."""
-    try:
-        return await task.tree()
-    except Mq9Error as failure:
-        if failure.code == "UNKNOWN_COMMAND":
-            return ()
-        raise
 
 
 def questions_in(tree: Sequence[TaskNode]) -> list[Question]:

@@ -59,7 +59,7 @@ class StepReader:
         self.is_partial = False  # The last read has not got the steps that the task may have.
 
     async def read(self) -> list[Step]:
-        """Return the new steps and signals in time order. An older broker returns none."""
+        """Return the new steps and signals in time order."""
         from msgspec.structs import replace  # noqa: PLC0415  # --help does not need it
 
         try:
@@ -69,8 +69,8 @@ class StepReader:
             if failure.code == "TASK_EVICTED" and not self._is_evicted:
                 self._is_evicted = True
                 output.note("the broker has evicted the steps and signals of this task")
-            self.is_partial = failure.code != "UNKNOWN_COMMAND"
-            if failure.code in ("UNKNOWN_COMMAND", "UNAVAILABLE", "TASK_EVICTED"):
+            self.is_partial = True
+            if failure.code in ("UNAVAILABLE", "TASK_EVICTED"):
                 return []
             raise
         self.is_partial = False

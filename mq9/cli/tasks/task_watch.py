@@ -17,7 +17,7 @@ from mq9.cli.common.command import Session, command
 from mq9.cli.common.files import file_errors
 from mq9.cli.common.parameters import option
 from mq9.cli.tasks.task_pause import PAUSED, repair_lines, waiting_text
-from mq9.cli.tasks.task_show import question_text, questions_in, tree_of
+from mq9.cli.tasks.task_show import question_text, questions_in
 from mq9.cli.tasks.task_steps import (
     ARRIVAL,
     StepLines,
@@ -120,7 +120,7 @@ class _WaitReasonPrinter:
     async def print_if_new(self) -> None:
         asked = [
             f"`mq9 task answer` for: {question_text(each)}"
-            for each in questions_in(await tree_of(self._task))
+            for each in questions_in(await self._task.tree())
         ]
         status = await self._task.status()
         reasons = _stable_reasons(status, asked)

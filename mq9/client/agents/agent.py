@@ -21,7 +21,6 @@ from mq9.client.data.message import AgentAddress, MailboxInfo, Message
 from mq9.client.data.wire import MailboxSettings, check_options
 from mq9.client.requests.declarations import Declarations
 from mq9.client.requests.heartbeats import HEARTBEAT_S, Heartbeats, Instance
-from mq9.client.runtime.internal_names import internal
 from mq9.errors import CapacityError, Mq9Error, NotFound, RequestError, error
 from mq9.protocol.address import public_address
 from mq9.protocol.agent_names import LEASE_HEADER, address_of
@@ -45,7 +44,6 @@ class AgentOptions(MailboxSettings, total=False):
     temporary: bool
 
 
-@internal("find_mailbox")
 class Agent:
     """A registered agent. `name` is its name, and `address` is its mailbox.
 
@@ -93,7 +91,6 @@ class Agent:
         # The schema of a typed input. It is empty if the broker has refused the schema.
         self._input_fields: dict[str, Any] | None = None
         self._has_warned = False
-        self._is_tracked = False  # The broker tracks instances, which an older one does not.
         self._heartbeats: Heartbeats | None = None  # This is set while the agent runs.
         client.names.add_unstarted(name, self.address)
 
@@ -130,14 +127,13 @@ class Agent:
                     heartbeats.replace_lease()
 
     async def _unregister(self, timeout_s: float | None) -> None:
-        if self._is_tracked or await self._is_only_instance(timeout_s):
-            fields = {
-                "name": self.name,
-                "mailbox": self.address.mailbox,
-                "instance": self._identity["instance"],
-            }
-            with suppress(NotFound):  # The request was repeated, or the agent has expired.
-                await self._client.command("AGENT.UNREGISTER", fields=fields, timeout_s=timeout_s)
+        fields = {
+            "name": self.name,
+            "mailbox": self.address.mailbox,
+            "instance": self._identity["instance"],
+        }
+        with suppress(NotFound):  # The request was repeated, or the agent has expired.
+            await self._client.command("AGENT.UNREGISTER", fields=fields, timeout_s=timeout_s)
 
     async def _register(self, heartbeats: Heartbeats) -> None:
         """Create the mailbox, if it does not exist, and register the agent."""
@@ -163,8 +159,7 @@ class Agent:
         self._instance.lease_id = lease_id if reply.get("leased") else ""
         self._instance.is_report_due = bool(self._report or self._input_fields)
         self._instance.is_unavailable = False  # A REGISTER deletes the report.
-        self._is_tracked = "instances" in reply
-        self._declarations.warn_if_ignored(reply)
+        self._declarations.warn_unless_replaced(reply)
         # A later registration must not undo a rollback.
         self._declarations = self._declarations._replace(replaces=None)
         self._warn_of(reply.get("other_programs") or [])
@@ -179,16 +174,6 @@ class Agent:
         if info is not None:
             self.address = AgentAddress(info.mail_address)
         return info
-
-    async def _is_only_instance(self, timeout_s: float | None) -> bool:
-        """Return whether no other instance has registered, which an older broker would remove."""
-        # A star at the end is a wildcard, so a name that ends with one needs a second star.
-        fields = {"name": f"{self.name}*" if self.name.endswith("*") else self.name}
-        reply = await self._client.command("AGENT.DISCOVER", fields=fields, timeout_s=timeout_s)
-        return any(
-            each.get("revision") == 1 and each.get("instance") == self._identity["instance"]
-            for each in reply["agents"]
-        )
 
     def _warn_of(self, programs: list[str]) -> None:
         """Warn once if other programs run this agent.
@@ -268,8 +253,7 @@ class Agent:
         """
         if self._input_fields is None or self._has_report:
             return self._input_fields or {}
-        # An older broker ignores the mark, and would reset the status of the card.
-        return self._input_fields | {SCHEMA_ONLY: True, "status": self._card.get("status")}
+        return self._input_fields | {SCHEMA_ONLY: True}
 
     @inspect.markcoroutinefunction
     def receive(

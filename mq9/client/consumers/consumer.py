@@ -53,7 +53,6 @@ from mq9.client.requests.channel import Batch
 from mq9.client.requests.commands import CommandClient
 from mq9.client.runtime.background import Signal, call_on, run_on
 from mq9.client.runtime.calls import Call
-from mq9.client.runtime.internal_names import internal
 from mq9.client.transport.retry import Closed, backoff_s
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import ACK_WAIT_MS_DEFAULT, DRAIN_STEPS_S, FETCH_MESSAGES_MAX
@@ -154,31 +153,6 @@ class ConsumeOptions(TypedDict, total=False):
     batch_output: bool
 
 
-@internal(
-    "abandon",
-    "add_workers",
-    "background",
-    "batches_output",
-    "drain_left_s",
-    "expect_stop",
-    "finish",
-    "give_back",
-    "has_ended",
-    "hold",
-    "is_agent",
-    "is_draining",
-    "is_strict",
-    "lease_of",
-    "lease_of_attempt",
-    "next_message",
-    "on_delivery_paused",
-    "on_dropped",
-    "on_handled",
-    "on_reported",
-    "owner",
-    "stop_fetching",
-    "waits_for_caller",
-)
 class Consumer:
     """A reader of one mailbox. `Client.consume` and `Client.work` create it.
 

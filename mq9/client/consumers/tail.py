@@ -144,12 +144,8 @@ class Tail:
         for message in by_id.values():
             self._client.channel.complete_task_id(self._address, message)
         self._is_behind = pages.cursor.next is not None
-        if pages.is_stalled and fetched:
-            pages.skip_empty_page()
-            pages.from_id = min(pages.from_id, fetched[-1].msg_id + 1)
         by_id |= {each.msg_id: each for each in fetched if each.msg_id < pages.from_id}
-        if by_id or not pages.is_stalled:  # Otherwise the start time can still be ahead.
-            self._move_to(pages.from_id)
+        self._move_to(pages.from_id)
         return [by_id[msg_id] for msg_id in sorted(by_id)]
 
     def _move_to(self, from_id: int) -> None:
@@ -173,7 +169,7 @@ class Tail:
             raise
         except RequestError as failure:
             log.debug(
-                "this broker has no MAILBOX.INFO (%s): messages between two reads may be missing",
+                "MAILBOX.INFO is refused (%s): messages between two reads may be missing",
                 failure,
             )
         else:

@@ -27,7 +27,7 @@ def time_limit_s(message: Message) -> float:
     text = header(message.headers, ATTEMPT_TIMEOUT) if message.headers else None
     try:
         limit_s = float(text) if text else math.inf
-    except ValueError:  # an older broker delivers any text of the sender
+    except ValueError:  # A message that an earlier release has stored can have any text here.
         return math.inf
     return limit_s if limit_s > 0 else math.inf
 

@@ -18,9 +18,7 @@ The methods take three numbers from `InflightMessages`:
     soon    how many messages the workers can start soon
     others  the unfinished messages that came by FETCH, by which the window is smaller
 
-A broker of an earlier release replies to the request once, as to an ordinary FETCH, or with an
-error. Then the consumer continues with FETCH until the next reconnect. All of this runs on the
-background thread.
+All of this runs on the background thread.
 """
 
 import asyncio
@@ -76,15 +74,12 @@ class Window:
         self._closing: list[asyncio.Future[None]] = []
         self._changed = Signal()
         self._timer: asyncio.TimerHandle | None = None  # while messages are in flight
-        self._refused_generation = 0  # the link whose broker has no windows
         self._blocked_until_s = 0.0  # see `on_dropped`
 
     def open(self, soon: int, others: int) -> None:
-        """Open the window or change its size, unless it is refused or blocked."""
+        """Open the window or change its size, unless it is blocked."""
         size = self._size_for(soon, others)
-        if size <= 0 or self._refused_generation == self._client.generation:
-            return
-        if time.monotonic() < self._blocked_until_s:
+        if size <= 0 or time.monotonic() < self._blocked_until_s:
             return
         self._size = size
         self.is_open = True
@@ -120,10 +115,8 @@ class Window:
         else:
             self.on_lost()
 
-    def on_lost(self, *, is_refused: bool = False) -> None:
-        """The connection is lost, or the broker knows no windows."""
-        if is_refused:
-            self._refused_generation = self._client.generation
+    def on_lost(self) -> None:
+        """The connection is lost, or the broker has replied with an error."""
         while self._closing:
             self._closing.pop(0).set_result(None)
         self.is_open = False

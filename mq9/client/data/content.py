@@ -21,7 +21,6 @@ from typing import IO, Any, BinaryIO, Final, Protocol, Self
 from mq9.client.data.reference import PartChecker, Reference, too_large
 from mq9.client.runtime.background import running_loop
 from mq9.client.runtime.blocking import FinishedBytes, also_blocking, finished, run_in_background
-from mq9.client.runtime.internal_names import internal
 from mq9.errors import Mq9Error, error
 
 # The client holds at most this much in memory without an explicit request.
@@ -144,7 +143,6 @@ class _Source(io.RawIOBase):
         return count
 
 
-@internal("blocks_caller", "load")
 class Content(io.BufferedReader):
     """The content of a message or a result, with `size` bytes. Read it in one of two ways:
 

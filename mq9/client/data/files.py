@@ -16,11 +16,9 @@ import msgspec
 from mq9.client.data.content import Content, Download, ObjectSource, may_block
 from mq9.client.data.reference import Reference, read_reference
 from mq9.client.runtime.blocking import FinishedBytes, also_blocking
-from mq9.client.runtime.internal_names import internal
 from mq9.errors import Mq9Error, error
 
 
-@internal("blocks_caller", "store")
 class File:
     """`File(source, name="scan.pdf")` sends a path, bytes, a binary file object, or an upload of a
     web framework.

@@ -15,13 +15,11 @@ import msgspec
 
 from mq9.client.data.content import Content, Download, ObjectSource, may_block
 from mq9.client.data.files import File, stored_file, with_files
-from mq9.client.data.older_forms import RenamedAttribute
 from mq9.client.data.reference import FILES, OBJECT, is_one_reference, read_reference, too_large
 from mq9.client.data.values import decode_payload
 from mq9.client.runtime.background import running_loop
 from mq9.client.runtime.blocking import Finished, FinishedFlag, also_blocking, finished
 from mq9.client.runtime.calls import BackgroundLoop
-from mq9.client.runtime.internal_names import internal
 from mq9.common.config.limits import GROUP_LAG_COUNT_MAX
 from mq9.common.files import exact_json
 from mq9.errors import Mq9Error, error
@@ -72,15 +70,6 @@ class _Acknowledged:
 ACKNOWLEDGED: Final = _Acknowledged()
 
 
-@internal(
-    "blocks_caller",
-    "has_files",
-    "sealed_head",
-    "set_blocking",
-    "set_mail_address",
-    "set_objects",
-    "set_source",
-)
 @dataclass(slots=True)
 class Message:
     """One stored message. The first four fields are those of the published SDK, in the same order.
@@ -322,7 +311,6 @@ class Mailbox(str):
     is_new: bool
     ttl_s: int
     expires_at: int
-    ttl = RenamedAttribute("ttl_s")
 
     def __new__(
         cls, address: str, *, is_new: bool = False, ttl_s: int = 0, expires_at: int = 0
@@ -357,7 +345,6 @@ class AgentAddress(str):
         return type(self), (self.mailbox,)
 
 
-@internal("filters")
 class Capability(str):
     """What an agent must be able to do, in plain words.
 
@@ -505,7 +492,6 @@ class MailboxInfo(msgspec.Struct, frozen=True):
     task_keep_s: int = msgspec.field(name="task_keep", default=0)
     hold_key: bool = False
     delivery_pause: DeliveryPause | None = None
-    ttl = RenamedAttribute("ttl_s")
 
 
 class MailboxPage(msgspec.Struct, frozen=True):

@@ -16,8 +16,10 @@ receiver gets another type. All others raise INVALID_REQUEST, with the place of 
 """
 
 import base64
+import inspect
 import os
 import secrets
+import warnings
 from collections.abc import Mapping
 from contextvars import ContextVar
 from datetime import date, time, timedelta
@@ -32,7 +34,6 @@ import msgspec
 
 from mq9.client.data.files import File
 from mq9.client.data.hidden_fields import warn_of_hidden_fields
-from mq9.client.data.older_forms import warn_program
 from mq9.client.data.set_order import with_sorted_sets
 from mq9.common.files import exact_json
 from mq9.errors import Mq9Error, RequestError, error
@@ -265,13 +266,13 @@ def _converted(value: Any, path: str) -> Any:
     ):
         return _plain_record(value, path)
     if isinstance(value, _BYTES):
-        warn_program(
+        _warn_of_conversion(
             "JSON with bytes, which arrive as base64 text,",
             "text, or send the bytes as a message or a file",
         )
         return base64.b64encode(bytes(value)).decode()
     if isinstance(value, set | frozenset):
-        warn_program("JSON with a set, which arrives as a list,", "a list")
+        _warn_of_conversion("JSON with a set, which arrives as a list,", "a list")
         return with_sorted_sets(value, _plain(list(value), path))
     if is_file(value):
         return file_mark(value, path=path)
@@ -311,3 +312,11 @@ def _plain_record(value: Any, path: str) -> Any:
 
 def _invalid(reason: str) -> Mq9Error:
     return error("INVALID_REQUEST", reason=reason)
+
+
+def _warn_of_conversion(what: str, remedy: str) -> None:
+    """Warn at the line of the nearest caller outside of mq9."""
+    frame, stacklevel = inspect.currentframe(), 1
+    while frame is not None and frame.f_globals.get("__name__", "").startswith("mq9."):
+        frame, stacklevel = frame.f_back, stacklevel + 1
+    warnings.warn(f"{what} is deprecated: use {remedy}", DeprecationWarning, stacklevel=stacklevel)

@@ -21,7 +21,6 @@ import re
 import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from datetime import timedelta
 from functools import lru_cache
 from typing import Any, Final, TypedDict
@@ -38,7 +37,6 @@ from mq9.client.data.message import (
     RawReply,
     Receipt,
 )
-from mq9.client.data.older_forms import limit_of_older_reply
 from mq9.client.data.sealing import Sealer, header, new_head, new_id
 from mq9.client.data.spans import add_context
 from mq9.client.data.times import Duration, Moment, seconds, seconds_list
@@ -477,8 +475,6 @@ def send_item(
 def ack_selections(msg_id: int | Iterable[int], *, has_sends: bool) -> Iterator[dict[str, object]]:
     """Yield the fields of an ACK that select messages, split so that each request stays within its
     limit.
-
-    Each request contains `msg_id`, because older brokers know no other field.
     """
     if isinstance(msg_id, int):
         yield {"msg_id": int(msg_id)}
@@ -546,18 +542,6 @@ def tags_field(tags: Iterable[str] | None, *, are_fixed: bool) -> TagsField:
     return {"fixed": listed} if are_fixed else listed or None
 
 
-@contextmanager
-def explaining_fixed_tags() -> Iterator[None]:
-    """Raise a clearer error if an older broker rejects the form of fixed tags."""
-    try:
-        yield
-    except Mq9Error as refusal:
-        if not refusal.text.endswith("got `object` - at `$.tags`"):
-            raise
-        reason = "the broker knows no fixed tags, and must be upgraded"
-        raise error("INVALID_REQUEST", reason=reason) from refusal
-
-
 class Reply(dict[str, Any]):
     """The fields of a JSON reply. A missing one raises an error that says why."""
 
@@ -593,10 +577,8 @@ def reply_fields(
         failure = _reply_error(
             fields.get("error_code") or fields.get("code", ""), str(fields["error"])
         )
-        if failure.code == "LIMIT_EXCEEDED":
-            limit = fields.get("limit") or limit_of_older_reply(failure.text)
-            if limit:
-                failure.fields["limit"] = limit
+        if failure.code == "LIMIT_EXCEEDED" and (limit := fields.get("limit")):
+            failure.fields["limit"] = limit
         if retry_after_ms := fields.get(RETRY_AFTER):
             failure = _as_rate_limit(failure, retry_after_ms / 1000)
         raise with_candidates(failure, fields)
@@ -785,7 +767,7 @@ def take_context(message: Message) -> None:
     }
     try:
         context = msgspec.json.decode(text, type=_Context)
-    # An older broker delivers the number that the sender has set.
+    # A message that an earlier release has stored can have the number that its sender has set.
     except ValueError, RecursionError:
         return
     message.context = list(map(msgspec.structs.asdict, context.messages))
@@ -911,10 +893,7 @@ _lease_length: Final = msgspec.json.Decoder(_LeaseLength)
 
 
 def lease_length_s(last: RawReply, requested_ms: object) -> float:
-    """Return the length of the lease: as requested, or as the mailbox defines it.
-
-    Older brokers do not say it.
-    """
+    """Return the length of the lease: as requested, or as the mailbox defines it."""
     if isinstance(requested_ms, int):
         return requested_ms / 1000
     try:

@@ -17,7 +17,6 @@ import msgspec
 from mq9.client.data.sealing import new_id
 from mq9.client.data.set_order import as_iterated
 from mq9.client.data.values import encode_json, is_plain
-from mq9.client.durable.endings import PAUSE_S
 from mq9.client.durable.questions import AnswerRules, AskOptions
 from mq9.client.inspection.answer_use import AnswerUse
 from mq9.client.inspection.native_limits import has_unseen_deadline
@@ -42,6 +41,7 @@ log = logging.getLogger("mq9.client")
 _REF_BITS: Final = 48  # JSON keeps such a number exactly in every language
 # A field in the value of an answer: its first run has got a plain text because of `reads_text`.
 _AS_TEXT: Final = "as_text"
+_UPGRADE_WAIT_S: Final = 30  # between two attempts of a task whose broker ignores `approvers`
 _REMEDY: Final = "pass `type=str` for a text, or use `task.approve` for an approval"
 
 
@@ -285,7 +285,7 @@ async def _defer_unless_enforced(run: Run) -> None:
     if "answers" not in reply:
         reason = "questions with approvers need the newest release on all brokers"
         log.warning("task %s waits: %s", run.link.current.task, reason)
-        await run.defer(RetryLater(PAUSE_S, reason))
+        await run.defer(RetryLater(_UPGRADE_WAIT_S, reason))
 
 
 async def _pause_if_text_varies(run: Run, snapshot: Snapshot, call: Call) -> None:

@@ -35,7 +35,6 @@ log = logging.getLogger("mq9.client")
 # A longer journal with snapshots belongs to a loop, even if its names differ.
 KEPT_ROWS_MAX: Final = 100
 FUTILE_RUNS_MAX: Final = 5  # A task fails after this many runs whose steps no replay uses.
-PAUSE_S: Final = 30  # An older broker cannot pause a task, so the task returns after this time.
 _BUGS: Final = (
     TypeError,
     LookupError,
@@ -120,7 +119,7 @@ def replaced_rows(run: Run, floor: int) -> list[Row]:
 
     docs/design/replay.md#snapshots has the rules.
     """
-    if run.store.is_unordered or _has_undelivered_outcome(run):
+    if _has_undelivered_outcome(run):
         return []
     if not run.replay.matcher.has_read_snapshot:
         return []  # The function does not skip its earlier calls, so it needs their rows.
@@ -290,12 +289,12 @@ def _is_futile(run: Run) -> bool:
 
 
 async def pause(link: TaskLink, mismatch: Mismatch) -> RetryLater | None:
-    """Pause the task. If the broker is too old, return what the worker must report instead."""
+    """Pause the task. If the attempt is deferred, return that deferral instead."""
     if link.deferral is not None:  # A worker of the same version can continue later.
         return link.deferral
     log.error(
         "task %s is paused: %s", link.current.task, summary(mismatch, is_sealed=link.is_sealed)
     )
     fields = pause_fields(mismatch, is_sealed=link.is_sealed)
-    reply = await link.send_update({"pause": fields, "raised": False})
-    return None if "journal" in reply else RetryLater(PAUSE_S, summary(mismatch, is_sealed=True))
+    await link.send_update({"pause": fields, "raised": False})
+    return None

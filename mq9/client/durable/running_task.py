@@ -89,7 +89,6 @@ from mq9.client.runs.task_results import close_file, store_result
 from mq9.client.runs.waits import SETTLE_S, Wait, Waits, wait_fields
 from mq9.client.runs.waits import Suspended as Suspended  # noqa: PLC0414  # A public re-export.
 from mq9.client.runtime import green
-from mq9.client.runtime.internal_names import internal
 from mq9.client.runtime.threads import FunctionThreads
 from mq9.client.tasks.inputs import result_converter
 from mq9.client.tasks.refusals import is_refusal
@@ -118,32 +117,6 @@ STEP_THREADS_MAX: Final = 64
 PARK_ROWS_MIN: Final = 50
 
 
-@internal(
-    "acknowledge",
-    "can_continue_with",
-    "close_output",
-    "complete",
-    "continue_with",
-    "end",
-    "execute",
-    "fail",
-    "flush_output",
-    "hold_cleanup",
-    "is_acknowledged",
-    "is_loaded",
-    "is_suspended",
-    "limit_end_s",
-    "link",
-    "load",
-    "open_run",
-    "park",
-    "release",
-    "replay_only",
-    "stopped_by",
-    "update",
-    "wait_for_end",
-    "yields_place",
-)
 class RunningTask:
     """One run of a function for a message:
     `async def research(topic: str, task: mq9.RunningTask) -> str: ...`
@@ -1182,7 +1155,7 @@ class RunningTask:
         its end.
         """
         run = self.open_run()
-        if self.park is None or len(run.store.rows) < PARK_ROWS_MIN or run.store.is_unordered:
+        if self.park is None or len(run.store.rows) < PARK_ROWS_MIN:
             return None
         survey = run.waits.survey()
         has_timeout = survey.has_timeout or survey.deadlines()
@@ -1289,8 +1262,6 @@ class RunningTask:
                 "event": _json(asked.question, "question"),
                 "ask": asked.fields or None,
             }
-            if run.store.is_unordered:
-                asked.call = 0  # No journal has recorded the call.
             fields["snapshot"] = snapshot(self.message, new=asked)
             if asked.call and self._needs_question_key(has_wait=bool(fields.get("wait"))):
                 fields["question_key"] = asked.key(run.store.round)

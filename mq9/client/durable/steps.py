@@ -230,7 +230,7 @@ def _check_keywords(bound: partial[Any], options: dict[str, Any]) -> None:
 def _has_unknown_keyword(bound: partial[Any]) -> bool:
     """Whether a keyword is neither an option of the step nor a parameter of its function."""
     try:
-        parameters = inspect.signature(bound.func, follow_wrapped=False).parameters
+        parameters = signature_of(bound.func, follow_wrapped=False).parameters
     except TypeError, ValueError:  # Some built-in functions have no signature.
         return False
     takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())

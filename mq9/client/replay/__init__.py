@@ -13,5 +13,5 @@ retries.py              which errors run again after a failed attempt
 notices.py              the places where a function has left the contract of replay
 reports.py              the texts of pauses and warnings
 stored_errors.py        exceptions as JSON; classes.py finds their classes again
-unordered_journal.py    journals that an older broker has stored
+unordered_journal.py    reads journals of format 1
 """

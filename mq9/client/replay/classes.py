@@ -39,7 +39,26 @@ def global_class(name: str) -> Any:
             found = getattr(found, "__dict__", {}).get(part)
         if isinstance(found, type):
             return found
-    return None
+    return _moved_class_of_mq9(parts)
+
+
+def _moved_class_of_mq9(parts: list[str]) -> type | None:
+    """Return the class of mq9 that an earlier release has stored with another module, or None.
+
+    Such a class has stayed in its package, as `mq9.client.task.TaskFailed`, or has moved with its
+    module, as `mq9.exact_json.LongFloat`.
+    """
+    *stored, name = parts
+    if stored[:1] != ["mq9"] or not stored[-1].islower() or "<locals>" in stored:
+        return None
+    found = []
+    for module_name, module in list(sys.modules.items()):
+        present = module_name.split(".")
+        if present[0] == "mq9" and (present[:2] == stored[:2] or present[-1] == stored[-1]):
+            kind = vars(module).get(name)
+            if isinstance(kind, type) and kind.__module__ == module_name:
+                found.append(kind)
+    return found[0] if len(found) == 1 else None
 
 
 def loaded_class(name: str) -> Any:

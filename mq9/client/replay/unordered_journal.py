@@ -1,8 +1,8 @@
-"""Journals that a broker without journal format 2 has stored, in whole or in part. No IO.
+"""Reads journals that are stored in format 1, in whole or in part. No IO.
 
-Such a broker is of release 0.6, or shares a cluster with one. A worker learns this only from the
-reply to its first write, which therefore has an `order`. Some brokers keep that field, although
-the worker omits it from all later rows. docs/design/replay.md#older-brokers has the rules.
+The rows of release 0.6 have no `order`. A later worker has omitted it too while a broker of 0.6 was
+in the cluster, except from its first row, and has stored its patch markers as rows.
+See docs/design/replay.md#format-1.
 """
 
 from typing import Final
@@ -28,14 +28,14 @@ _MARKER_KEY: Final = "patch"
 _KINDS_OF_CALLS: Final = (STEP, FAILURE, SLEEP, WAIT, SIGNAL, ANSWER, SUBTASK, RESULT, CLEANUP)
 
 
-def discard_incomplete_order(rows: list[Row], *, is_broker_unordered: bool) -> None:
-    """Remove `order` from the rows whose later events the broker may not have stored.
+def discard_incomplete_order(rows: list[Row]) -> None:
+    """Remove `order` from the rows whose later events may not be stored.
 
     Events describe a run only if none is missing. A replay of an incomplete list would repeat a
     finished step whose end is not in it, or raise an error again whose `void` is not in it.
     Without `order`, a row is matched by its name and key, as in release 0.6.
     """
-    is_incomplete = is_broker_unordered
+    is_incomplete = False
     for row in reversed(rows):
         if not row.order and row.kind in _KINDS_OF_CALLS:
             is_incomplete = True
@@ -43,15 +43,8 @@ def discard_incomplete_order(rows: list[Row], *, is_broker_unordered: bool) -> N
             row.order = []
 
 
-def take_marker_rows(row: Row) -> list[Row]:
-    """Move the patch markers out of the `order` of a row, into rows that every broker stores."""
-    markers = [event for event in row.order if isinstance(event, Patched)]
-    row.order = [event for event in row.order if not isinstance(event, Patched)]
-    return [Row(STEP, marker.name, _MARKER_KEY, is_own=True) for marker in markers]
-
-
 def restore_markers(rows: list[Row]) -> None:
-    """Turn the rows from `take_marker_rows` into the events that they stand for."""
+    """Turn the rows that stand for patch markers into these events."""
     for row in rows:
         if (row.kind, row.key) == (STEP, _MARKER_KEY):
             row.kind, row.order = CALLS, [Patched(row.name, after=row.number)]

@@ -6,9 +6,6 @@ leads from the name to the address.
 
 Private mailboxes. All programs of one user have the same agent key. So if a mailbox does not seem
 to exist, the client tries the owner token that this key gives.
-
-Earlier releases made the address from the name: `payment.agent` for "Payment Agent". The client
-still finds an agent by such an address, with a warning.
 """
 
 import asyncio
@@ -19,10 +16,8 @@ from functools import wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Final, cast
 
 from mq9.client.data.message import Capability
-from mq9.client.data.older_forms import warn
 from mq9.client.requests.agent_key import known_key
 from mq9.errors import Forbidden, Mq9Error, NotFound, RequestError
-from mq9.protocol.address import address_for
 from mq9.protocol.agent_names import address_of, dead_letter_address, owner_token
 
 if TYPE_CHECKING:
@@ -33,7 +28,6 @@ type Command[Owner, **Params, Result] = Callable[
 ]
 _Lookup = tuple[asyncio.AbstractEventLoop, str, float | None]  # with the text and the timeout
 
-AGENTS_MAX: Final = 100  # results of the search for an address of an earlier release
 ADDRESSES_MAX: Final = 1024  # the client remembers so many texts that are no names
 
 _NOT_STARTED: Final = (
@@ -117,14 +111,11 @@ async def _request_address(
     """
     try:
         reply = await client.command("AGENT.RESOLVE", fields={"name": text}, timeout_s=timeout_s)
-    except RequestError as failure:
-        # For an older broker, which knows no names, every text is an address.
-        return text if failure.code == "UNKNOWN_COMMAND" else ""
+    except RequestError:
+        return ""
     except Mq9Error as failure:
         return failure
-    address = str(reply["mail_address"])
-    # An older broker looks for a local agent with this name, which must not get remote mail.
-    return text if "@" in text and "@" not in address else address
+    return str(reply["mail_address"])
 
 
 def finds_agent[Owner: CommandClient, **Params, Result](
@@ -185,10 +176,6 @@ async def find_agent(
         return False  # The request had the known address of the mailbox already.
 
     new_address = await _look_up(client, address, timeout_s) if by_name else ""
-    if is_missing and not new_address and used is None and "@" not in address:
-        new_address = await _new_address(client, address, timeout_s)
-        if new_address:
-            warn(f"the address {address!r} of an agent", repr(new_address), stacklevel=4)
     # A changed address may be enough, as for sending. Otherwise try the owner token too.
     if is_missing and new_address and own.get(address) == used:
         await open_with_key(client, new_address, timeout_s)
@@ -247,19 +234,3 @@ async def open_with_key(
             client.own_mailboxes[address] = complete
             return True
     return False
-
-
-async def _new_address(client: CommandClient, earlier: str, timeout_s: float | None) -> str:
-    """Return the address of the agent that had `earlier` in earlier releases.
-
-    Returns "" if no agent fits, or several do.
-    """
-    fields = {"text": earlier.replace(".", " "), "limit": AGENTS_MAX}
-    try:
-        agents = (await client.command("AGENT.DISCOVER", fields=fields, timeout_s=timeout_s))[
-            "agents"
-        ]
-    except Mq9Error:
-        return ""
-    found = {str(agent.get("mailbox")) for agent in agents if address_for(agent["name"]) == earlier}
-    return found.pop() if len(found) == 1 and earlier not in found else ""

@@ -21,7 +21,6 @@ from mq9.client.data.wire import (
     check_mailbox,
     is_streamed,
     json_body,
-    json_messages,
     read_mailbox_info,
     replay_config,
     reply_fields,
@@ -66,8 +65,8 @@ class WindowEvents(Protocol):
     def on_end(self) -> None:
         """The broker has confirmed the end of the window."""
 
-    def on_lost(self, *, is_refused: bool = False) -> None:
-        """The window has ended by itself: the link is lost, or the broker knows no windows."""
+    def on_lost(self) -> None:
+        """The window has ended by itself: the link is lost, or the reply is an error."""
 
 
 class Channel:
@@ -112,7 +111,7 @@ class Channel:
     def destination(self, mail_address: str) -> str:
         """Return the address to which messages are sent.
 
-        It differs from `mail_address` if that is a name, or an address of an earlier release.
+        It differs from `mail_address` if that is a name.
         """
         check_mailbox(mail_address)
         own = self._client.own_mailboxes.get(mail_address)
@@ -298,28 +297,12 @@ class Channel:
                     events.on_messages(batches)
                     batches = []
                     if headers.get(STATUS) != STREAM_END:
-                        self._on_window_refused(token, mail_address, events, reply.payload)
+                        # The consumer continues with a FETCH, which gets the error too.
+                        self.connection.exchange.end_request(token)
+                        events.on_lost()
                         return
                     events.on_end()
                     continue
                 message = streamed_message(headers, reply.payload)
             batches.append(([self.received(mail_address, message, has_group=True)], reply.reply))
         events.on_messages(batches)
-
-    def _on_window_refused(
-        self, token: bytes, mail_address: str, events: WindowEvents, reply: bytes
-    ) -> None:
-        """End a window after an error, or after the reply of a broker that knows no windows.
-
-        Such a broker has answered as to an ordinary FETCH, so its messages are delivered.
-        """
-        self.connection.exchange.end_request(token)
-        try:
-            messages = json_messages(reply)
-        except Mq9Error as failure:
-            events.on_lost(is_refused=failure.code == "INVALID_REQUEST")
-        else:
-            events.on_messages(
-                [([self.received(mail_address, each, has_group=True) for each in messages], b"")]
-            )
-            events.on_lost(is_refused=True)

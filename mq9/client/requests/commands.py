@@ -24,7 +24,6 @@ from mq9.client.data.message import (
     Message,
     Receipt,
 )
-from mq9.client.data.older_forms import accepts_older
 from mq9.client.data.plain_sends import check_plain_call
 from mq9.client.data.sealing import Head, Sealer, new_head, new_id
 from mq9.client.data.spans import inherit_context
@@ -44,7 +43,6 @@ from mq9.client.data.wire import (
     as_receipt,
     check_options,
     encode_message,
-    explaining_fixed_tags,
     fetched_messages,
     is_complete,
     json_body,
@@ -69,14 +67,13 @@ from mq9.client.requests.agent_addresses import (
     looks_like_address,
     resolve,
 )
-from mq9.client.requests.channel import Batch, Channel, WindowEvents  # noqa: F401  # re-exported
+from mq9.client.requests.channel import Channel
 from mq9.client.requests.creating import create_mailbox
 from mq9.client.requests.declarations import Declarations
 from mq9.client.requests.objects import ObjectStore
 from mq9.client.requests.own_agents import OwnAgents
 from mq9.client.requests.queries import Query, QueryOptions, all_messages, first_messages
 from mq9.client.requests.repeats import RepeatedMessages
-from mq9.client.runtime.internal_names import internal
 from mq9.client.transport.connection import Connection, ConnectOptions, server_list
 from mq9.client.transport.retry import Attempts
 from mq9.common.config.limits import FETCH_MESSAGES_DEFAULT
@@ -117,21 +114,6 @@ class Leased(list[Message]):
 fetch_observer: ContextVar[Callable[[Attempts], None] | None] = ContextVar("observer", default=None)
 
 
-@internal(
-    "agent_records",
-    "channel",
-    "generation",
-    "linger_s",
-    "names",
-    "next_id",
-    "objects",
-    "on_loop",
-    "own_agents",
-    "own_mailboxes",
-    "post",
-    "sealer",
-    "send_run",
-)
 class CommandClient:
     """The commands over one connection. `Client` adds connecting, closing and consumers."""
 
@@ -266,7 +248,6 @@ class CommandClient:
 
     # --- Mailboxes --------------------------------------------------------------------------------
 
-    @accepts_older("ttl", "ack_wait")
     async def mailbox_create(
         self,
         name: str | None = None,
@@ -363,7 +344,6 @@ class CommandClient:
 
     # --- Messages ---------------------------------------------------------------------------------
 
-    @accepts_older("ttl", "delay")
     async def send(
         self,
         mail_address: str,
@@ -476,7 +456,6 @@ class CommandClient:
             results[index] = result
         return results
 
-    @accepts_older("max_wait_ms", "ack_wait_ms")
     @finds_agent
     async def fetch(
         self,
@@ -539,8 +518,7 @@ class CommandClient:
             lease_s = lease_length_s(last, config["ack_wait_ms"])
             return Leased(fetched, lease_s, is_complete=bool(tags) and is_complete(last))
 
-        with explaining_fixed_tags():
-            messages = await attempts.run(attempt)
+        messages = await attempts.run(attempt)
         self._reply_form.update(mail_address, messages)
         if group_name and not hold:
             # Without `hold`, another task of the program can get the same messages: see repeats.py.
@@ -672,7 +650,7 @@ class CommandClient:
         replaces: str | None = None,
         temporary: bool = False,
         timeout_s: float | None = None,
-    ) -> str | None:
+    ) -> str:
         """Register or replace an agent, and return the address to which others send.
 
         `agent_card` contains `name` or `mailbox`, and any fields that describe the agent. Without
@@ -681,8 +659,8 @@ class CommandClient:
         declarations = Declarations(replaces, temporary)
         headers = await declarations.headers(self) or None
         reply = await self.channel.register(await self._with_owner(agent_card), timeout_s, headers)
-        declarations.warn_if_ignored(reply)
-        return reply.get("mailbox")  # None: the broker is an older one
+        declarations.warn_unless_replaced(reply)
+        return str(reply["mailbox"])
 
     async def agent_report(
         self, report: Mapping[str, Any], *, timeout_s: float | None = None
@@ -703,7 +681,6 @@ class CommandClient:
             timeout_s,
         )
 
-    @accepts_older("semantic", "text")
     async def agent_discover(
         self,
         query: str | None = None,
@@ -731,13 +708,7 @@ class CommandClient:
             "AGENT.DISCOVER", {**fields, "tags": listed_tags(tags) or None}, timeout_s
         )
         agents = reply.get("agents") or []
-        total = reply.get("total")
-        if filters.get("verified"):
-            verified = [each for each in agents if each.get("verified") is True]
-            if len(verified) < len(agents):
-                # An older broker ignores the filter, so its total is wrong too.
-                agents, total = verified, None
-        return Agents(agents, total or len(agents), partial=bool(reply.get("partial")))
+        return Agents(agents, reply.get("total") or len(agents), partial=bool(reply.get("partial")))
 
     async def agent_route(
         self, capability: str, *, session: str | None = None, timeout_s: float | None = None

@@ -40,12 +40,7 @@ class Declarations(NamedTuple):
         key = known_key() if self.key is None else self.key
         return f"{address}~{owner_token(key, address)}" if key else address
 
-    def warn_if_ignored(self, reply: Mapping[str, Any]) -> None:
-        """Log a warning for each declaration that the reply does not confirm."""
+    def warn_unless_replaced(self, reply: Mapping[str, Any]) -> None:
+        """Log a warning if the reply does not confirm `replaces`."""
         if self.replaces and not reply.get("replaced"):
-            log.warning(
-                "the agent %r is not replaced: an exclusion prevents it, or the broker is too old",
-                self.replaces,
-            )
-        if self.is_temporary and not reply.get("temporary"):
-            log.warning("the broker is too old for a temporary agent, and will keep its card")
+            log.warning("the agent %r is not replaced: an exclusion prevents it", self.replaces)

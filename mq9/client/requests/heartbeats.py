@@ -39,7 +39,7 @@ class Instance:
     name: str
     send_report: Callable[[CommandClient], Awaitable[None]]
     address: str = ""  # the public address of its mailbox
-    # The lease to which the broker has attached the instance. Empty with an older broker.
+    # The lease to which the broker has attached the instance. It is empty without one.
     lease_id: str = ""
     is_report_due: bool = False  # the broker may lack its latest report
     is_unavailable: bool = False  # as its latest report says
@@ -198,15 +198,11 @@ class Heartbeats:
             reply = await self._client.command(
                 "AGENT.KEEPALIVE", fields={"lease": lease_id}, timeout_s=HEARTBEAT_S
             )
-            count = reply.get("agents")  # absent if a shard has not replied
         except Mq9Error as failure:
-            if failure.code != "UNKNOWN_COMMAND":
-                log.warning(
-                    "the heartbeat of %d agents has failed: %s; retrying", len(leased), failure
-                )
-                return
-            count = 0  # an older broker
-        if count is None:
+            log.warning("the heartbeat of %d agents has failed: %s; retrying", len(leased), failure)
+            return
+        count = reply.get("agents")
+        if count is None:  # A shard has not replied.
             return
         still_running = sum(each in self._instances for each in leased)
         if count < still_running:

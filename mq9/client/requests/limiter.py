@@ -77,6 +77,3 @@ class RequestLimiter:
         if (timer := self._timers.pop(permit, None)) is not None:
             timer.cancel()
             self._admit(permit.get_loop())
-
-
-Turns: Final = RequestLimiter  # its name in release 0.10

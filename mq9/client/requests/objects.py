@@ -44,7 +44,7 @@ from mq9.client.runtime.background import running_loop
 from mq9.client.transport.retry import NO_LIMIT, CallLimit, Repeat, once
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import OBJECT_BYTES_MAX
-from mq9.errors import Mq9Error, error
+from mq9.errors import error
 from mq9.protocol.address import public_address
 from mq9.protocol.routing import ROUTE_ID
 
@@ -327,15 +327,7 @@ class ObjectStore:
             headers = {**headers, FOR_TASK: for_task}
         if timeout_s is None:
             timeout_s = self._timeout_s
-        try:
-            await self._repeat(partial(_put, self._client, mail_address, part, headers, timeout_s))
-        except Mq9Error as failure:
-            if failure.code != "UNKNOWN_COMMAND":
-                raise
-            raise too_large(
-                f"this broker stores no files, and its max_payload is {self.payload_max}; "
-                "upgrade it"
-            ) from None
+        await self._repeat(partial(_put, self._client, mail_address, part, headers, timeout_s))
 
     async def get_parts(self, reference: Reference, first: int, count: int = 0) -> list[bytes]:
         """Return `count` parts from the number `first` on, as the broker has stored them.

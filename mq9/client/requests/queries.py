@@ -9,13 +9,9 @@ from mq9.client.data.message import Message
 from mq9.client.data.wire import check_options, json_body, json_messages, listed_tags
 from mq9.client.requests.agent_addresses import finds_agent
 from mq9.common.config.limits import QUERY_MESSAGES_DEFAULT, QUERY_MESSAGES_MAX
-from mq9.errors import RequestError, error
 
 if TYPE_CHECKING:
     from mq9.client.requests.commands import CommandClient
-
-# A broker up to 0.8 has searched at least so many ids when it stops without a result.
-_IDS_OF_EMPTY_PAGE: Final = 50_000
 
 
 class QueryOptions(TypedDict, total=False):
@@ -52,10 +48,10 @@ class Query(NamedTuple):
 
 
 class Cursor(msgspec.Struct):
-    """Where a page ends. Brokers up to 0.8 send none of the fields."""
+    """Where a page ends."""
 
     next: int | None = None  # the first id of the next page; None at the end of the mailbox
-    last_msg_id: int | None = None  # the newest id of the mailbox; only for a `paged` request
+    last_msg_id: int = 0  # the newest id of the mailbox; only for a `paged` request
     end_id: int | None = None  # that of the request, or a later one if a key would be missing
 
 
@@ -86,23 +82,16 @@ async def all_messages(
     count = 0
     while True:
         for message in messages:
-            if end_id is not None and message.msg_id > end_id:
+            if message.msg_id > end_id:
                 return
             yield message
             count += 1
             if count == query.limit:
                 return
-        is_at_end = end_id is not None and pages.from_id > end_id
-        if is_at_end or query.key:  # A key has at most one message.
+        if pages.cursor.next is None or pages.from_id > end_id:
             return
-        if pages.is_stalled:
-            if not await pages.has_later_message():
-                return
-            pages.skip_empty_page()
         messages = await pages.read(end_id)
         end_id = pages.cursor.end_id or end_id
-        if messages and end_id is None:  # A busy mailbox might never give an empty page.
-            end_id = await pages.newest_id()
 
 
 class QueryPages:
@@ -116,58 +105,20 @@ class QueryPages:
         limit = QUERY_MESSAGES_MAX if query.limit is None else query.limit
         self._query = query._replace(limit=limit, paged=True)
         self._timeout_s = timeout_s
-        self._ignores_from_id = False
         self.from_id = query.from_id or 1
         self.cursor = Cursor()  # of the last page
-        # The last page has not moved `from_id`. An older broker gives the same reply at the end of
-        # the mailbox as at the limit of its search.
-        self.is_stalled = False
 
     async def read(self, end_id: int | None = None) -> list[Message]:
         """Return the next page, which can be empty, and move behind it.
 
         A loop that stops at `end_id` must pass it, to get the messages replaced since its start.
         """
-        first_id = self.from_id
-        query = self._query._replace(from_id=first_id, end_id=end_id)
-        page, self.cursor = await _read_page(
+        query = self._query._replace(from_id=self.from_id, end_id=end_id)
+        messages, self.cursor = await _read_page(
             self._client, self._address, query, timeout_s=self._timeout_s
         )
-        messages = [message for message in page if message.msg_id >= first_id]
-        self._ignores_from_id = len(messages) < len(page)
-        if self.cursor.last_msg_id is not None:
-            self.from_id = self.cursor.next or max(first_id, self.cursor.last_msg_id + 1)
-        elif messages:
-            self.from_id = messages[-1].msg_id + 1
-        self.is_stalled = self.from_id == first_id
+        self.from_id = self.cursor.next or max(self.from_id, self.cursor.last_msg_id + 1)
         return messages
-
-    async def newest_id(self) -> int | None:
-        """Ask an older broker for the id that its pages lack. Returns None if it refuses."""
-        try:
-            info = await self._client.mailbox_info(self._address, timeout_s=self._timeout_s)
-        except RequestError:
-            return None
-        return info.last_msg_id
-
-    async def has_later_message(self) -> bool:
-        """Whether a message with the tags follows. Unlike QUERY, FETCH searches to the end."""
-        found = await self._client.fetch(
-            self._address,
-            num_msgs=1,
-            max_wait_s=0,
-            timeout_s=self._timeout_s,
-            deliver="from_id",
-            from_id=self.from_id,
-            tags=self._query.tags,
-        )
-        return bool(found)
-
-    def skip_empty_page(self) -> None:
-        """Move behind the ids that a stalled page has certainly covered."""
-        if self._ignores_from_id:
-            raise error("INVALID_REQUEST", reason="reading further needs a broker of 0.2 or later")
-        self.from_id += _IDS_OF_EMPTY_PAGE
 
 
 @finds_agent

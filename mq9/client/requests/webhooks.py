@@ -4,15 +4,12 @@ docs/reference/scheduling.md has the rules.
 """
 
 from collections.abc import Iterable
-from typing import Final
 
 import msgspec
 
 from mq9.client.requests.agent_addresses import finds_agent
 from mq9.client.requests.commands import CommandClient
 from mq9.errors import error
-
-_DEFAULT_EVENT: Final = "mailbox.work_waiting"
 
 
 class Webhook(msgspec.Struct, frozen=True):
@@ -63,15 +60,7 @@ class WebhookCommands(CommandClient):
         names = None if events is None else list(events)
         fields = {"url": str(url), "secret": secret, "events": names, "console_url": console_url}
         reply = await self.command("WEBHOOK.SET", mail_address, fields=fields, timeout_s=timeout_s)
-        webhook = msgspec.convert(reply["webhook"], Webhook)
-        has_other_events = names is not None and set(names) != {_DEFAULT_EVENT}
-        if has_other_events and not webhook.events:
-            reason = (
-                "webhooks with `events` need the newest release on all brokers; this one is set, "
-                "but is called only for waiting work"
-            )
-            raise error("UNAVAILABLE", reason=reason)
-        return webhook
+        return msgspec.convert(reply["webhook"], Webhook)
 
     async def webhook_get(self, mail_address: str, *, timeout_s: float | None = None) -> Webhook:
         """Return the webhook of a mailbox. Raises NotFound."""

@@ -20,7 +20,6 @@ from mq9.client.inspection.step_functions import Argument, is_field_name
 from mq9.client.inspection.subclasses import fields_of
 from mq9.client.replay.journal import ANSWER, Row
 from mq9.client.runs.input_digests import DIGITS, InputDigests
-from mq9.client.tasks.task_records import check_name  # noqa: F401  # earlier releases had it here
 from mq9.common.config.limits import CALL_ARGUMENTS_MAX
 from mq9.common.files.exact_json import LongFloat
 

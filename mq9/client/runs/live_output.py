@@ -24,7 +24,6 @@ from mq9.client.consumers.leases import Lease
 from mq9.client.requests.commands import CommandClient
 from mq9.client.runtime import green
 from mq9.client.runtime.background import Signal, call_on
-from mq9.client.tasks.task_records import Part  # noqa: F401  # earlier releases had it here
 from mq9.client.transport.retry import Closed
 from mq9.common.config.bounds import internal_bound
 from mq9.errors import DeliveryLost, Mq9Error, TaskEnded, UnavailableError

@@ -17,12 +17,10 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9.client.replay.journal import CALLS, FORMAT, WARNING, Ended, Event, Row, Wrote
-from mq9.client.replay.unordered_journal import take_marker_rows
+from mq9.client.replay.journal import CALLS, Ended, Event, Row, Wrote
 from mq9.client.runs.step_store import INLINE_BYTES_MAX, StepStore
 from mq9.client.runs.task_link import TaskLink
 from mq9.client.runs.waits import Waits
-from mq9.client.tasks.task import TaskFailed
 from mq9.common.config.bounds import internal_bound
 from mq9.common.files import exact_json
 from mq9.errors import Mq9Error
@@ -152,12 +150,6 @@ class RowWriter:
         if self._orphans:
             first.row.order[:0] = self._orphans
             self._orphans = []
-        if self._store.is_unordered:
-            if self._queue_markers([first]):
-                return
-            if first.row.kind in (CALLS, WARNING):
-                self.queue.popleft().on_done(None)
-                return
         batch = [first]
         try:
             if len(self.queue) == 1:  # A single row is sent anyway, which saves measuring it.
@@ -172,14 +164,6 @@ class RowWriter:
         else:
             for _ in batch:
                 self.queue.popleft().on_done(None)
-            if self._store.is_unordered:  # The reply may be the first sign of an older broker.
-                self._queue_markers(batch)
-
-    def _queue_markers(self, writes: list[Write]) -> bool:
-        """For a broker that drops `order`, queue the patch markers. Returns whether any exist."""
-        markers = [Write(row) for write in writes for row in take_marker_rows(write.row)]
-        self.queue.extendleft(reversed(markers))
-        return bool(markers)
 
     @property
     def _inline_bytes_max(self) -> int:
@@ -195,8 +179,7 @@ class RowWriter:
         for write in islice(self.queue, ROWS_MAX):
             item = self._item(write)
             size_bytes += len(exact_json.encode(item))
-            needs_own_request = write.is_alone or write.sends or self._store.is_unordered
-            if needs_own_request or size_bytes > self._inline_bytes_max:
+            if write.is_alone or write.sends or size_bytes > self._inline_bytes_max:
                 return items or [item]
             items.append(item)
         return items
@@ -208,10 +191,7 @@ class RowWriter:
             reference = await self._link.upload_json(bytes(json))
             items[0]["value"] = msgspec.Raw(reference.encoded())
         reply = await self._link.send_update({"steps": items, "sends": batch[0].sends}, reference)
-        if "last_step" not in reply:
-            raise TaskFailed("the broker cannot store steps: upgrade it, and then retry the task")
         self._store.on_reply(reply)
-        self._store.format = self._store.format or reply.get("journal", 1)
         first_number = reply["last_step"] - len(batch) + 1
         for number, write in enumerate(batch, first_number):
             write.row.number = number
@@ -224,12 +204,9 @@ class RowWriter:
     def _on_refused(self, batch: list[Write], failure: Exception) -> None:
         """Prepare another try for a refused batch, or give the error to its only row."""
         row = batch[0].row
-        is_invalid = isinstance(failure, Mq9Error) and failure.code == "INVALID_REQUEST"
         if len(batch) > 1:
             for write in batch:
                 write.is_alone = True
-        elif is_invalid and row.kind in (CALLS, WARNING) and not self._store.format:
-            self._store.format = FORMAT - 1  # An older broker does not know these kinds.
         else:
             own_ids = {each.id for each in row.order if isinstance(each, Wrote)}
             self._orphans = [

@@ -663,7 +663,7 @@ class Run:
 
     def timeout_waits(self) -> list[Wait]:
         """Return the wait that resumes a suspending task when its first asyncio timeout is due."""
-        deadlines = {} if self.store.is_unordered else self.timeouts.store_deadlines()
+        deadlines = self.timeouts.store_deadlines()
         survey = self.waits.survey()
         unstored_deadlines = set(survey.deadlines()).difference(deadlines)
         if unstored_deadlines or (survey.has_timeout and not deadlines):
@@ -682,7 +682,7 @@ class Run:
         returns after as long as the question has waited.
         """
         age_s = self.waits.overdue_question_s()
-        if not age_s or self.link.is_sealed or self.store.is_unordered:
+        if not age_s or self.link.is_sealed:
             return
         due_now = Wait(until_ms=self.store.now_ms(), name=name)
         await self.waits.wait(due_now, partial(_has_slept, age_s))

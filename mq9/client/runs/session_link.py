@@ -72,7 +72,7 @@ class SessionLink:
         self._link = link
 
     async def read(self, *, enter: bool) -> StoredConversation | None:
-        """Return the conversation, or None if the broker cannot store it.
+        """Return the conversation, or None in a simulation, which stores none.
 
         With `enter`, the broker returns entries only if all earlier turns have ended.
         """
@@ -177,7 +177,7 @@ class SessionLink:
         """Announce how many model calls this task has made, including running ones.
 
         Returns the usage of each tree that contains the task, the root first, and the number of
-        calls that the task itself has stored. Returns None if the broker is too old.
+        calls that the task itself has stored. Returns None in a simulation.
         """
         reply = await self._command("TASK.USAGE", {"model_calls": model_calls})
         if reply is None:
@@ -185,11 +185,6 @@ class SessionLink:
         return msgspec.convert(reply["usage"], list[Usage]), reply["stored_calls"]
 
     async def _command(self, name: str, fields: dict[str, Any]) -> dict[str, Any] | None:
-        """Return the reply to a command, or None if the broker does not support it."""
-        try:
-            reply = await self._link.command(name, fields)
-        except Mq9Error as failure:
-            if failure.code != "UNKNOWN_COMMAND":
-                raise
-            return None
+        """Return the reply to a command, or None in a simulation, whose stand-in lacks it."""
+        reply = await self._link.command(name, fields)
         return None if reply.get("unsupported") else reply

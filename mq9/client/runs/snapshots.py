@@ -267,7 +267,7 @@ def _take_answer(link: TaskLink, asked: Asked) -> None:
     if not link.is_sealed and header(message.headers, "mq9-default"):
         value["default"] = True
     if record := header(message.headers, "mq9-answered"):
-        # A broker of release 0.10 passes on whatever the sender has put into this header.
+        # An answer that release 0.10 has stored has whatever its sender has put into this header.
         with suppress(ValueError):
             msgspec.json.decode(record, type=Answered)
             value[ANSWERED] = msgspec.json.decode(record)

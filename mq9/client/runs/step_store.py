@@ -14,7 +14,7 @@ import msgspec
 
 from mq9.client.data.sealing import TaskSeal, new_head, new_id
 from mq9.client.data.values import encode_json
-from mq9.client.replay.journal import FORMAT, Event, Row
+from mq9.client.replay.journal import Event, Row
 from mq9.client.replay.unordered_journal import discard_incomplete_order, restore_markers
 from mq9.client.runs.task_link import TaskLink
 from mq9.common.files import exact_json
@@ -37,7 +37,7 @@ class StepStore:
         self.name = name
         self._is_earlier_task = is_earlier_task
         self.rows: list[Row] = []  # The rows that the broker has stored.
-        self.format = 0  # The journal format that the broker can store; 0 until it has replied.
+        self.has_time = False  # A reply has told the time of the broker.
         self.round = 0  # How often a retry has dropped rows.
         self.has_corrected_input = False  # The rows can have an answer for another input.
         self.corrected_at = 0  # The number of the last row before the latest corrected input.
@@ -46,11 +46,6 @@ class StepStore:
         # The broker's clock minus the monotonic one. The local clock serves until the first reply.
         self._offset_ms = time.time() * 1000 - time.monotonic() * 1000
 
-    @property
-    def is_unordered(self) -> bool:
-        """Whether the broker is too old for the field `order`."""
-        return 0 < self.format < FORMAT
-
     def now_ms(self) -> int:
         """Return the current time on the broker's clock."""
         return round(time.monotonic() * 1000 + self._offset_ms)
@@ -58,6 +53,7 @@ class StepStore:
     def on_reply(self, reply: dict[str, Any]) -> None:
         """Adjust `now_ms` to the time in a reply of the broker, and note a pause of delivery."""
         self._offset_ms = reply["now_ms"] - time.monotonic() * 1000
+        self.has_time = True
         self._link.note_pause(reply)
 
     async def load(self) -> list[Row]:
@@ -76,7 +72,7 @@ class StepStore:
         self.retried_at = reply.get("retried_at") or 0
         self.has_corrected_input = bool(reply.get("corrected"))
         self.corrected_at = reply.get("corrected_at", 0)
-        self.rows, self.format = rows, reply.get("journal", 1)
+        self.rows = rows
         self.on_reply(reply)
         if self._link.is_sealed and not self._is_earlier_task:
             # The replay relies on the events of all rows, so each seal is checked before it starts.
@@ -84,7 +80,7 @@ class StepStore:
                 row.value = await self.value(row)
                 row.object = False
                 row.is_own = True
-        discard_incomplete_order(rows, is_broker_unordered=self.is_unordered)
+        discard_incomplete_order(rows)
         restore_markers(rows)
         return rows
 
@@ -127,7 +123,7 @@ class StepStore:
             item["ref"] = row.ref
         if row.error:
             item["error"] = row.error
-        if row.order and not self.is_unordered:
+        if row.order:
             item["order"] = row.order
         head, first, value = self._link.head, self._link.first, row.value
         if head is not None:

@@ -212,12 +212,9 @@ class TaskLink:
             if len(snapshot) <= REFERENCE_BYTES:
                 raise
             reference = await self.upload_json(snapshot)
-            try:
-                reply = await self.send_update(
-                    fields | {"snapshot": msgspec.Raw(reference.encoded())}, reference
-                )
-            except RequestError as refusal:  # An older broker accepts an object only for a result.
-                raise (failure if refusal.code == "INVALID_REQUEST" else refusal) from None
+            reply = await self.send_update(
+                fields | {"snapshot": msgspec.Raw(reference.encoded())}, reference
+            )
         self.note_pause(reply)
         return reply
 

@@ -20,8 +20,6 @@ from mq9.errors import NotFound, error
 from mq9.protocol.address import public_address
 from mq9.protocol.task_names import quote_msg_id
 
-# A broker before release 0.7 ignores these filters.
-_NEWER_FILTERS: Final = ("msg_id", "tags", "waiting", "error", "error_group")
 _TASK_ID_CHARS: Final = 26
 
 BulkAction = Literal["retry", "cancel", "resume", "delete", "accept", "run"]
@@ -123,19 +121,8 @@ class SearchCommands(CommandClient):
         A page can be empty before the last one.
         """
         check_options(filters, TaskFilters)
-        fields = _given(filters)
-        reply = await self.command(
-            "TASK.LIST", mail_address, fields={**fields, "why": True}, timeout_s=timeout_s
-        )
-        newer_filters = [name for name in _NEWER_FILTERS if name in fields]
-        if newer_filters and not reply.get("filtered"):
-            raise error(
-                "UNKNOWN_COMMAND",
-                subject=f"TASK.LIST with {', '.join(newer_filters)}; upgrade the broker",
-            )
-        # A broker of release 0.7 ignores this filter, and reports no warnings.
-        if "warnings" in fields and not all("warnings" in each for each in reply["tasks"]):
-            raise error("UNKNOWN_COMMAND", subject="TASK.LIST with warnings; upgrade the broker")
+        fields = {**_given(filters), "why": True}
+        reply = await self.command("TASK.LIST", mail_address, fields=fields, timeout_s=timeout_s)
         tasks = (
             task_status(_task_id(self, mail_address, each["task"]), exact_json.for_program(each))
             for each in reply["tasks"]

@@ -7,7 +7,6 @@ from typing import Any, Final
 import msgspec
 
 from mq9.client.data.times import Duration, Moment, moment_s
-from mq9.client.runtime.internal_names import internal
 from mq9.client.tasks.task_records import Answered
 from mq9.common.config.limits import DELAY_S_MAX
 from mq9.errors import Mq9Error, reduced
@@ -22,7 +21,6 @@ ASKING: Final = tuple(state.value for state in task_states.TaskState if state in
 ENDED: Final = tuple(state.value for state in task_states.OUTCOMES)
 
 
-@internal("is_deliberate")
 class TaskFailed(Mq9Error):
     """A task has ended without a result.
 
@@ -58,7 +56,6 @@ def _is_deliberate(reason: object) -> bool:
     return isinstance(reason, Mq9Error) or not isinstance(reason, BaseException)
 
 
-@internal("is_deliberate", "has_exception_text")
 class RetryLater(Exception):
     """A function of a worker raises this if it cannot work now, for example because another service
     is not available.

@@ -84,9 +84,7 @@ class SyncTask:
         self, payload: Payload, *, question: Question | str | None = None, on_behalf_of: str = ""
     ) -> bool:
         """Answer the question of the worker; see `Task.answer`."""
-        # A test double of `Task.answer` may have only the parameters of release 0.10.
-        claim = {"on_behalf_of": on_behalf_of} if on_behalf_of else {}
-        return self._wait(self._task.answer(payload, question=question, **claim))
+        return self._wait(self._task.answer(payload, question=question, on_behalf_of=on_behalf_of))
 
     def input(self) -> Any:
         """Return what the caller has submitted; see `Task.input`."""

@@ -34,7 +34,6 @@ from mq9.client.data.values import encode_json
 from mq9.client.data.wire import Payload, SendOptions, message_from
 from mq9.client.requests.agent_addresses import open_with_key
 from mq9.client.requests.commands import CommandClient
-from mq9.client.runtime.internal_names import internal
 from mq9.client.tasks.corrections import send_correction
 from mq9.client.tasks.inputs import result_converter
 from mq9.client.tasks.status import (
@@ -71,7 +70,7 @@ from mq9.client.transport.retry import NO_LIMIT, CallLimit
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import TOKEN_TTL_S
 from mq9.common.files import exact_json
-from mq9.errors import NotFound, RequestError, TaskChanged, TaskEnded, error
+from mq9.errors import NotFound, TaskChanged, TaskEnded, error
 from mq9.protocol.address import public_address
 from mq9.protocol.consent import UNSEEN_HEADER
 from mq9.protocol.duration import milliseconds
@@ -104,7 +103,6 @@ __all__ = [
 EVENTS_MAX: Final = internal_bound("client.task.events", 1000)
 
 
-@internal("asked", "given_address", "reader")
 class Task:
     """A task that any client can follow: `id` is a text, which `Client.task` accepts.
 
@@ -335,10 +333,10 @@ class Task:
         this client is none of them. The task stores `on_behalf_of` as the claim of this user that
         it answers for that person.
         """
-        if on_behalf_of:
-            status = await self._status_for_claim(on_behalf_of)
-        else:
-            status = await self.reader.get(limit=0)
+        is_line = isinstance(on_behalf_of, str) and {"\r", "\n"}.isdisjoint(on_behalf_of)
+        if on_behalf_of and not is_line:
+            raise error("INVALID_REQUEST", reason="`on_behalf_of` must be one line of text")
+        status = await self.reader.get(limit=0)
         question = question or self.asked
         has_own_question = status.get("question_id") or self.reader.knows_own_question
         if question is None and status["state"] not in (*ASKING, *ENDED) and not has_own_question:
@@ -391,16 +389,6 @@ class Task:
             return False
         return True
 
-    async def _status_for_claim(self, on_behalf_of: object) -> dict[str, Any]:
-        """Return the status, or raise an error if the broker would not store this claim."""
-        if not isinstance(on_behalf_of, str) or "\r" in on_behalf_of or "\n" in on_behalf_of:
-            raise error("INVALID_REQUEST", reason="`on_behalf_of` must be one line of text")
-        status = await self.reader.get(limit=0, answers=True)
-        if "answers" not in status:
-            reason = "answers with `on_behalf_of` need the newest release on all brokers"
-            raise error("UNAVAILABLE", reason=reason)
-        return status
-
     def _sealing_of_answer(self, question_event: Any) -> tuple[SendOptions, Head | None]:
         """Return the options and the envelope head for the answer to this question."""
         seal = self.reader.seal
@@ -419,14 +407,7 @@ class Task:
         return SendOptions(plain=True), None
 
     async def _only_question_of_subtask(self) -> Question | None:
-        try:
-            questions = [
-                node.question for node in (await self.tree())[1:] if node.question is not None
-            ]
-        except RequestError as failure:
-            if failure.code not in ("UNKNOWN_COMMAND", "INVALID_REQUEST"):
-                raise
-            return None  # The broker is too old for subtasks.
+        questions = [node.question for node in (await self.tree())[1:] if node.question is not None]
         if len(questions) > 1:
             reason = (
                 f"{len(questions)} subtasks ask, so the answer needs `question`: one from "

@@ -110,7 +110,6 @@ class TaskGroup:
         Without `follow`, yield only the tasks that wait now. `task.question` is what the task or
         one of its subtasks asks, and `task.answer` answers this question.
         """
-        # The first request does not wait, so that an older broker causes an error at once.
         after, wait_s = 0, 0.0
         while True:
             # With `after=TASKS_MAX`, a task that ends does not end the wait. Only a question does.

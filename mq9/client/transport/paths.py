@@ -92,9 +92,8 @@ class Servers:
         if not server.is_announced:
             return
         assert self._entrance is not None
-        # Before release 0.6, brokers have no cluster id, and only `connect_urls` shows a cluster.
-        is_member = greeting.get("cluster") or greeting.get("connect_urls")
-        if not is_member or greeting.get("cluster") != self._entrance.cluster:
+        cluster = greeting.get("cluster")
+        if not cluster or cluster != self._entrance.cluster:
             raise ConnectionError("the announced address belongs to another cluster")
 
     def on_link(self, link: Link) -> None:

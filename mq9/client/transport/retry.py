@@ -11,9 +11,9 @@ The deadline moves by the time for which the link is congested: see monitoring/c
 No retry begins just before the deadline: its reply would be late, and TIMEOUT would hide why the
 earlier attempts have failed.
 
-Retries are safe: SEND has an `mq9-msg-id`, and other changes have an `mq9-request-id`. Brokers
-before 0.10 ignore the latter, so `Attempts.responses_lost` marks the cases in which the caller
-cannot know the effect of an earlier attempt.
+Retries are safe: SEND has an `mq9-msg-id`, and other changes have an `mq9-request-id`. A broker
+remembers such an id only for a limited time, so `Attempts.responses_lost` marks the cases in which
+an earlier attempt may have had an effect.
 """
 
 import asyncio
@@ -227,7 +227,7 @@ class Attempts:
         self._last_failure = failure
         self.refusal = None if isinstance(failure, ResponseLost) else failure
         self.has_failed = True
-        # Earlier releases have no code for a reply that was lost between two brokers.
+        # A reply that was lost between two brokers has no code of its own.
         is_lost_by_broker = "it is not known whether" in failure.text
         if isinstance(failure, ResponseLost) or is_lost_by_broker:
             self.responses_lost += 1

@@ -10,7 +10,7 @@ import binascii
 import hashlib
 import time
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 from starlette.authentication import (
@@ -25,9 +25,7 @@ from mq9.client.client import Client
 from mq9.client.transport.connection import ConnectOptions
 from mq9.common.config.limits import A2A_CALLER_S, A2A_CALLERS_MAX
 from mq9.common.files.json_depth import shallow
-from mq9.errors import Forbidden, Mq9Error, NotFound, RequestError, error
-
-NO_TASK: Final = "0"
+from mq9.errors import Forbidden, Mq9Error, error
 
 
 class BrokerUser(AuthCredentials):
@@ -89,40 +87,15 @@ class Callers(AuthenticationBackend):
             if not client.needs_credentials:
                 return "", ""
             name, credentials = _parse(header)
-            full_address = await self._full_address(client)
+            fields = {"mail_address": self._mail_address}
+            # This address has the prefix of the agent's tenant.
+            full_address = (await client.command("ACCESS.CHECK", fields=fields))["full_address"]
         async with self._make_client(credentials) as client:
-            if not await self._may_send(client, full_address):
+            reply = await client.command("ACCESS.CHECK", fields={"full_address": full_address})
+            if reply["may_send"] is not True:
                 raise error("FORBIDDEN", reason="this user may not send to the agent")
-            user = (await client.command("ACCESS.CHECK", fields={}))["user"] if full_address else ""
+            user = (await client.command("ACCESS.CHECK", fields={}))["user"]
         return name, user
-
-    async def _full_address(self, gateway: Client) -> str:
-        """The address of the agent with the prefix of its tenant.
-
-        The result is empty if the broker is too old to say it.
-        """
-        try:
-            return str(
-                (
-                    await gateway.command(
-                        "ACCESS.CHECK", fields={"mail_address": self._mail_address}
-                    )
-                )["full_address"]
-            )
-        except RequestError as failure:
-            if failure.code != "UNKNOWN_COMMAND":
-                raise
-            return ""
-
-    async def _may_send(self, caller: Client, full_address: str) -> bool:
-        if full_address:
-            reply = await caller.command("ACCESS.CHECK", fields={"full_address": full_address})
-            return reply["may_send"] is True
-        try:
-            await caller.command("TASK.GET", self._mail_address, NO_TASK, fields={})
-        except NotFound as failure:
-            return failure.code == "TASK_NOT_FOUND"  # the caller has reached the mailbox
-        return True
 
 
 def _parse(header: str) -> tuple[str, ConnectOptions]:

@@ -200,8 +200,7 @@ class Router:
         if (await self._link.client.mailbox_info(address)).delayed:
             try:
                 return (await mailbox_purge(self._link.client, address, "delayed"))["delayed"]
-            except (Forbidden, RequestError) as failure:
-                # without the right `manage`, or with a broker of an earlier release
+            except RequestError as failure:  # for example without the right `manage`
                 log.warning("mq9: the tasks with an ETA stay in %s: %s", address, failure)
         return 0
 

@@ -2,7 +2,7 @@
 
 It is the history in a checkpoint of its latest task, or else excerpts.
 
-Release 0.6 stores such checkpoints, and so does a worker whose broker is that old.
+Release 0.6 has stored such checkpoints, and a simulation stores them too.
 If the broker has evicted the history and there are no excerpts, the task fails.
 """
 

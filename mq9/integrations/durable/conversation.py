@@ -72,7 +72,7 @@ class Conversation:
         self._task, self._steps, self._link = task, steps, SessionLink(task.link)
         self._form, self._upgrade, self._if_busy = form, upgrade, if_busy
         self._agent = ""
-        self._stored: StoredConversation | None = None  # None: unread, or the broker has no entries
+        self._stored: StoredConversation | None = None  # None: unread, or in a simulation
         self._before: dict[str, list[Any]] = {}  # `items` by turn
         self._turns: dict[str, Turn] = {}  # as they are stored now
         self._own = Turn("")
@@ -93,10 +93,7 @@ class Conversation:
 
     @property
     def has_entries(self) -> bool:
-        """Whether its broker stores entries.
-
-        Such a broker gives the task to no worker of release 0.6.
-        """
+        """Whether the conversation is stored as entries, which it is not in a simulation."""
         return self.is_open and self._stored is not None
 
     @property

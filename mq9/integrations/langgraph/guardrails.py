@@ -6,6 +6,7 @@ No IO, except reading source code.
 import ast
 import inspect
 import textwrap
+from annotationlib import Format
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -59,7 +60,7 @@ def _wrappers_in(method: Any) -> list[Callable[..., Any]]:
         if not (each.__module__ or "").startswith(_LIBRARIES)
     ]
     # a dynamic prompt gets no handler
-    return [each for each in inner if len(inspect.signature(each).parameters) == 2]
+    return [each for each in inner if len(_parameters_of(each)) == 2]
 
 
 def _sees_response(wrapper: Callable[..., Any]) -> bool:
@@ -67,7 +68,7 @@ def _sees_response(wrapper: Callable[..., Any]) -> bool:
 
     It does not if it only returns the result of its handler, as when it just chooses the model.
     """
-    handler = list(inspect.signature(wrapper).parameters)[-1]
+    handler = _parameters_of(wrapper)[-1]
     try:
         nodes = list(ast.walk(ast.parse(textwrap.dedent(inspect.getsource(wrapper)))))
     except OSError, SyntaxError:
@@ -78,3 +79,8 @@ def _sees_response(wrapper: Callable[..., Any]) -> bool:
     return any(
         isinstance(each, ast.Name) and each.id == handler and each not in returned for each in nodes
     )
+
+
+def _parameters_of(function: Callable[..., Any]) -> list[str]:
+    """Return their names. An annotation can need a name that only type checkers import."""
+    return list(inspect.signature(function, annotation_format=Format.FORWARDREF).parameters)

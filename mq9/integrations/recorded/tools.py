@@ -1,6 +1,7 @@
 """Makes each call of a function a step, whichever framework calls it as a tool."""
 
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial, wraps
@@ -71,7 +72,7 @@ def tool(function: Any = None, /, **options: Unpack[Options]) -> Any:
 
     wrapper: Any = call_async if inspect.iscoroutinefunction(function) else call_blocking
     # Some frameworks look up the names in annotations in the module of the wrapper.
-    with suppress(NameError, TypeError):
+    with suppress(NameError, AttributeError, TypeError):
         hints = get_type_hints(function, include_extras=True)
         # A further `wraps` copies this function, which assigning `__annotations__` would delete.
         wrapper.__annotate__ = lambda _format: dict(hints)
@@ -84,7 +85,8 @@ class _Tool:
     def __init__(self, function: Any, options: Options) -> None:
         _check_function(function)
         self._function = function
-        self._signature = inspect.signature(function)
+        # An annotation can need a name that only type checkers import.
+        self._signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
         self._name = options.get("name") or getattr(function, "__name__", "")
         ignored = options.get("ignore", ())
         self._ignored = {ignored} if isinstance(ignored, str) else set(ignored)

@@ -1,7 +1,7 @@
 """The code of a program gets the same objects as without mq9, and each agent of a task gets its own responses and history."""
 
 import asyncio
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import agents
 import pydantic
@@ -33,6 +33,9 @@ from tests.integrations.frameworks.model_server import ModelServer, plan
 from tests.integrations.frameworks.openai_models import agent
 from tests.integrations.frameworks.oracle.chats import items_of
 from tests.integrations.frameworks.replay import twice
+
+if TYPE_CHECKING:
+    from typing import Any as OnlyForTypeCheckers
 
 # ruff: noqa: F811  # the tests use this fixture
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(120, func_only=True)]
@@ -175,7 +178,7 @@ async def test_large_approval_of_langchain_fits(
 
 def test_wrapper_that_sees_the_response_holds_the_text(models: ModelServer) -> None:
     @wrap_model_call
-    async def guard(request: Any, handler: Any) -> Any:
+    async def guard(request: Any, handler: OnlyForTypeCheckers) -> Any:
         return "4111" not in str(response := await handler(request)) and response
 
     @wrap_model_call

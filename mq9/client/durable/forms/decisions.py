@@ -86,7 +86,7 @@ def clock_ms(run: Run) -> int:
 async def synchronized_clock_ms(run: Run) -> int:
     """Return `clock_ms`, and first ask for the time if no reply has told it to this run."""
     link, store = run.link, run.store
-    if link.current.task and not (link.is_sealed or store.format):
+    if link.current.task and not (link.is_sealed or store.has_time):
         with run.waits.work():
             store.on_reply(await link.read("TASK.STEPS", link.name, {"limit": 1}))
     return clock_ms(run)

@@ -31,7 +31,7 @@ async def report_native_timeouts(run: Run, waits: list[Wait]) -> list[Wait]:
     """The run is about to suspend. Warn or pause, and return the waits for later checks."""
     if _has_timeout_that_cannot_fire(run, waits):
         run.warn(WARNING, TIMEOUT, _WARNING)
-    if not run.is_durable or run.store.is_unordered:
+    if not run.is_durable:
         return []
     limited = [
         (run.timeouts.calls[wait.branch], deadline_s)
