@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from meta_service.settings import _RANGES as META_RANGES
 from meta_service.settings import FIELDS as META_FIELDS
-from mq9.common.config.editions import EDITIONS
 from mq9.common.config.listeners import LISTENERS, METRICS
 from mq9.common.config.settings import _RANGES as RANGES
 from mq9.common.config.settings import FIELDS, RANGE_DEFAULT, Ranges
@@ -46,7 +45,6 @@ BROKER_MANAGED: Final = frozenset(
         "peers",
         "peer_ca",
         "first_broker",
-        "edition",
     }
 )
 META_MANAGED: Final = frozenset(
@@ -96,8 +94,6 @@ def rewritten(text: str) -> str:
     """`text`, which is the schema file, with the current settings."""
     schema = json.loads(text)
     roles = schema["properties"]
-    # Without quotes, YAML reads an edition as a number. Helm refuses both forms in one `enum`.
-    roles["edition"] = {"anyOf": [{"enum": ["", *EDITIONS]}, {"enum": [*map(float, EDITIONS)]}]}
     roles["broker"]["properties"]["settings"] = settings_schema(FIELDS, BROKER_MANAGED, RANGES)
     roles["meta"]["properties"]["settings"] = settings_schema(
         META_FIELDS, META_MANAGED, META_RANGES

@@ -211,20 +211,20 @@ def test_register_keeps_revoked_state(broker: RegistryBroker) -> None:
 
 def test_version_filter_selects_old_revision(broker: RegistryBroker) -> None:
     for number in range(1, 4):
-        broker.register("a", version=f"1.{number}", description=f"edition {number}")
-    assert broker.discover(name="a")["agents"][0]["description"] == "edition 3"
-    for version, edition in (("1", 1), ("1.2", 2), (3, 3), ("1.3", 3)):
+        broker.register("a", version=f"1.{number}", description=f"text {number}")
+    assert broker.discover(name="a")["agents"][0]["description"] == "text 3"
+    for version, revision in (("1", 1), ("1.2", 2), (3, 3), ("1.3", 3)):
         agents = broker.discover(name="a", version=version)["agents"]
-        assert [agent["description"] for agent in agents] == [f"edition {edition}"]
-        assert agents[0]["revision"] == edition
+        assert [agent["description"] for agent in agents] == [f"text {revision}"]
+        assert agents[0]["revision"] == revision
     assert broker.names(name="a", version="9") == []
     broker.restart()
-    assert broker.discover(name="a", version="1")["agents"][0]["description"] == "edition 1"
+    assert broker.discover(name="a", version="1")["agents"][0]["description"] == "text 1"
 
 
 def test_number_of_stored_versions_is_limited(broker: RegistryBroker) -> None:
     for number in range(1, VERSIONS_KEPT + 6):
-        broker.register("a", description=f"edition {number}")
+        broker.register("a", description=f"text {number}")
     assert broker.names(name="a", version="4") == []
     assert broker.names(name="a", version="5") == ["a"]
     broker.call("unregister", {"name": "a"})

@@ -1,1 +1,1 @@
-"""Definitions that all programs agree on: settings, limits, ports, feature levels and editions."""
+"""Definitions that all programs agree on: settings, limits, ports and feature levels."""

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from mq9.common.config import editions, limits
+from mq9.common.config import limits
 from mq9.common.config.listeners import FOR_CLIENTS, LISTENERS
 from mq9.common.config.peers import parse_peers
 from mq9.common.files import access_notes
@@ -575,9 +575,6 @@ class Settings:
     peer_keep_s: int = setting(
         limits.PEER_KEEP_S, "How long messages wait in an outbox before they move to refused.NAME."
     )
-    edition: str = setting(
-        editions.DEFAULT, "0.8 or 0.7: keep the behavior that programs of this release expect."
-    )
     log_level: str = setting(
         "info", "debug, info, warning or error.", choices=("debug", "info", "warning", "error")
     )
@@ -632,7 +629,6 @@ def resolve(flags: Mapping[str, Any], environ: Mapping[str, str], config: str = 
     settings = load(Settings, ENV_PREFIX, _RANGES, flags, environ, config)
     settings = dataclasses.replace(
         settings,
-        edition=editions.parse(settings.edition),
         cluster_token=without_line_break(settings.cluster_token),
         embedding_key=without_line_break(settings.embedding_key),
         oauth_client_secret=without_line_break(settings.oauth_client_secret),
