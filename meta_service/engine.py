@@ -42,6 +42,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import anyio
 from pysyncobj.config import FAIL_REASON
 
+from meta_service.api.floor import REMEDY
 from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.contracts import RaftBroken, Tuning
@@ -60,12 +61,7 @@ from meta_service.transport import Address, Identity, NodeInfo, Transport
 from meta_service.waiting import waiting_text
 from mq9 import __version__
 from mq9.common.config import limits
-from mq9.common.config.features import (
-    FEATURE_LEVEL,
-    MEMBER_COMMANDS,
-    REMOVAL_NOTICES,
-    REPLICA_REBUILDS,
-)
+from mq9.common.config.features import FEATURE_LEVEL, FLOOR, FLOOR_RELEASE
 from mq9.common.net.address_book import AddressBook
 from mq9.errors import Mq9Error, error
 
@@ -181,11 +177,11 @@ class Engine:
 
         # The addresses of the peers, and of this node if it is known. Any thread may read them.
         self.addresses: Mapping[str, Member] = options.members
-        # The revision of the members, and the feature level, for which they were last updated.
-        self._addresses_basis = -1, 0
+        self._addresses_revision = -1  # of the members, when the addresses were last updated
         self._update_addresses()
         self._empty_peers: set[str] = set()  # the peers without data that a sole node could add
         self._peers_with_another_history: set[str] = set()
+        self._peers_below_floor: set[str] = set()
         self._is_listening_alone = False
         self._successors = Successors(self.raft.members)
 
@@ -300,11 +296,14 @@ class Engine:
     def feature_level(self) -> int:
         """The feature level that all meta nodes support, as far as this node knows.
 
-        A peer that has not connected yet counts as 0. But the cluster reaches a level only after
-        all meta nodes announced it.
+        A peer that has not connected yet has the level of the cluster, which all meta nodes have
+        announced. Below FLOOR it does not count, and neither does a rejected one: such a cluster
+        is upgraded by a full stop, which a dead node must not block.
         """
-        announced = min([FEATURE_LEVEL, *self._peer_levels.values()])
-        return max(announced, self.state.view.config.feature_level)
+        recorded, announced = self.state.view.config.feature_level, [*self._peer_levels.values()]
+        if recorded < FLOOR:
+            announced = [level for level in announced if level >= FLOOR]
+        return max(recorded, min([FEATURE_LEVEL, *announced]))
 
     def status(self) -> meta.StatusReply:
         """Return the status of this node. Any thread may call this: it reads only single values."""
@@ -551,11 +550,10 @@ class Engine:
         )
 
     def on_hello(self, peer: str, info: NodeInfo) -> str:
-        config = self.state.view.config
         if self._founding_id and info.cluster_id and self._founding_id != info.cluster_id:
             return f"{peer} has the data of another cluster"
-        if info.feature_level < max(config.feature_level, self._level_of_roster):
-            return f"{peer} runs an older release than the cluster"
+        if reason := self._compare_release(peer, info.feature_level):
+            return reason
         if reason := self._compare_history(peer, info):
             return reason
         self._peer_levels[peer] = info.feature_level
@@ -565,6 +563,27 @@ class Engine:
         if self.raft.members.was_alone:
             self._grow_if_all_are_empty(peer, info)
         return ""
+
+    def _compare_release(self, peer: str, level: int) -> str:
+        """Return a reason to reject a peer whose release is too old, or an empty string.
+
+        If no majority is left without such peers, this node is the first step of a rolling upgrade
+        that cannot succeed. It stops before it has voted or stored an entry, and they go on.
+        """
+        recorded = self.state.view.config.feature_level
+        if recorded >= FLOOR and level < recorded:
+            return f"{peer} runs an older release than the cluster"
+        older = self._peers_below_floor
+        if level >= FLOOR:
+            older.discard(peer)
+            return ""
+        older.add(peer)
+        self._peer_levels[peer] = level  # for the status
+        members = self.raft.members.configured
+        if not is_majority(members - older, members):
+            names = describe(frozenset(older))
+            self._fail(RaftBroken(f"{names} run a release before {FLOOR_RELEASE}. {REMEDY}"))
+        return f"{peer} runs a release before {FLOOR_RELEASE}. {REMEDY}"
 
     def _compare_history(self, peer: str, info: NodeInfo) -> str:
         """Return a reason to reject a peer that has committed other entries, or an empty string.
@@ -625,35 +644,26 @@ class Engine:
 
     # --- Members ----------------------------------------------------------------------------------
 
-    @property
-    def _level_of_roster(self) -> int:
-        """The feature level that every peer must have because of the roster."""
-        return 0 if self.raft.members.roster is None else MEMBER_COMMANDS
-
     def _update_addresses(self) -> None:
         """Let the transport follow the roster and the introductions."""
         members, options = self.raft.members, self.options
-        level = self.state.view.config.feature_level
-        if self._addresses_basis == (members.revision, level):
+        if self._addresses_revision == members.revision:
             return
-        self._addresses_basis = members.revision, level
+        self._addresses_revision = members.revision
         roster = members.roster
         known = options.members if roster is None else roster.resolve(options.members)
         self.addresses = {**known, **members.introduced.addresses}
         dialled = {name: (each.host, each.raft_port) for name, each in self.addresses.items()}
         peers = {name: dialled.get(name) or options.peers[name] for name in members.peers}
         self.transport.set_peers(peers)
-        former = roster.former if roster is not None and level >= REMOVAL_NOTICES else ()
+        former = roster.former if roster is not None else ()
         self.transport.removed = [(name, (each.host, each.raft_port)) for name, each in former]
-        self._peer_levels = {
-            name: max(self._peer_levels.get(name, 0), self._level_of_roster) for name in peers
-        }
+        self._peer_levels = {name: self._peer_levels.get(name, 0) for name in peers}
 
     def _grow_if_all_are_empty(self, peer: str, info: NodeInfo) -> None:
         """A sole node has got more --members. If none of them has data, it can add them."""
         members = self.raft.members
-        can_be_added = info.is_blank and info.feature_level >= MEMBER_COMMANDS
-        if can_be_added and not members.disagrees(peer):
+        if info.is_blank and not members.disagrees(peer):
             self._empty_peers.add(peer)
         else:
             self._empty_peers.discard(peer)
@@ -670,7 +680,6 @@ class Engine:
             roster = plan_roster(command, members, addresses, raft.running_nodes(), raft.log_end)
             if roster is not None:
                 self._check_secret()
-                self._check_releases()
         except Mq9Error as refusal:
             _fail(future, refusal)
             return
@@ -694,25 +703,6 @@ class Engine:
                 "with TLS, changing the meta nodes needs a secret too, because any certificate of "
                 "the CA could otherwise become a member. Restart all meta nodes together with the "
                 "same MQ9_META_SECRET"
-            )
-            raise error("INVALID_REQUEST", reason=reason)
-
-    def _check_releases(self) -> None:
-        """Raises INVALID_REQUEST while a node may still run, or return to, an older release."""
-        view = self.state.view
-        if view.config.feature_level >= MEMBER_COMMANDS:
-            return
-        levels = {name: broker.feature_level for name, broker in view.brokers.items()}
-        older = frozenset(
-            name
-            for name, level in (*levels.items(), *self._peer_levels.items())
-            if level < MEMBER_COMMANDS
-        )
-        if older:
-            reason = (
-                f"changing the meta nodes needs feature level {MEMBER_COMMANDS}, but these nodes "
-                f"are not known to run a release after 0.7: {describe(older)}. Finish the upgrade "
-                "first; `mq9 cluster status` shows what it waits for"
             )
             raise error("INVALID_REQUEST", reason=reason)
 
@@ -847,9 +837,8 @@ class Engine:
             slots=defaults.slots,
             replication_factor=defaults.replication_factor,
             min_in_sync=defaults.min_in_sync,
+            rebuild_after_s=limits.REBUILD_AFTER_S,
         )
-        if self.feature_level >= REPLICA_REBUILDS:  # older nodes would drop the field
-            found.rebuild_after_s = limits.REBUILD_AFTER_S
 
         def done(_: Future[pb.CommandResult]) -> None:
             self._is_bootstrapping = False

@@ -17,7 +17,6 @@ from meta_service.members_file import (
     write_members,
 )
 from meta_service.settings import Member, MetaSettings, parse_members
-from mq9.common.config import editions
 from mq9.common.config.settings import WILDCARDS, is_local
 from mq9.common.files.backups import check_no_backup
 from mq9.common.net.address_book import is_ip_address
@@ -27,8 +26,6 @@ log = logging.getLogger(__name__)
 
 def adopt_restored_members(settings: MetaSettings) -> None:
     """Store the members of the backup, if they fit the flags. Raises OSError or INVALID_REQUEST."""
-    if not editions.has(editions.RESTORED_MEMBERS):
-        return
     directory = Path(settings.data_dir)
     restored = read_members_file(directory, RESTORED_MEMBERS_FILE)
     if not restored.lists or (directory / MEMBERS_FILE).exists():

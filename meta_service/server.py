@@ -98,7 +98,8 @@ class Server:
         """Serve until `stop` is called. Raises OSError or Mq9Error if the node fails."""
         try:
             await self._start()
-            on_ready()
+            if self.engine.failure is None:  # The first Hello of a peer can stop the node.
+                on_ready()
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self._duties.run)
                 if self.settings.raise_replication:

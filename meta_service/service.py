@@ -33,9 +33,9 @@ from mq9.common.base.clock import Clock
 from mq9.common.config import limits
 from mq9.common.config.features import (
     COPY_RATE,
+    FLOOR,
     REPLICA_REBUILDS,
     SHARDS,
-    STORED_VIEWS,
     WITHOUT_STORAGE,
 )
 from mq9.errors import Mq9Error, error
@@ -180,6 +180,7 @@ class Api:
         if request.without_storage and self._cache.view.config.feature_level < WITHOUT_STORAGE:
             reason = "the cluster does not support brokers without storage yet"
             await self._abort(context, error("UNAVAILABLE", reason=reason))
+        await self._refuse_older_broker(request, context)
         await self._refuse_duplicate_address(request, context)
         # The stored reply to a request id would outlast a broker without storage. Such a broker
         # needs none, because a repeated registration costs it nothing.
@@ -195,6 +196,25 @@ class Api:
             lease_ms=int(leases.lease_s * 1000),
             heartbeat_ms=int(leases.heartbeat_s * 1000),
         )
+
+    async def _refuse_older_broker(
+        self, request: meta.RegisterRequest, context: grpc.aio.ServicerContext
+    ) -> None:
+        """End the RPC with an error if this broker would misread the work of newer ones.
+
+        This is no rule of the state machine, because old log entries must keep their effect. Until
+        a newer broker has joined, the older ones go on as before: see api/floor.py.
+        """
+        if request.feature_level > FLOOR or self._cache.view.config.feature_level >= FLOOR:
+            return
+        await self._committed(self._engine.barrier(), context)  # A new leader's view can lag.
+        brokers = self._cache.view.brokers.values()
+        if newer := sorted(each.id for each in brokers if each.feature_level > FLOOR):
+            reason = (
+                f"{request.node} supports feature level {request.feature_level}, which is too old "
+                f"for the data of {', '.join(newer)}: start it with their release of mq9"
+            )
+            await self._abort(context, error("INVALID_REQUEST", reason=reason))
 
     async def _refuse_duplicate_address(
         self, request: meta.RegisterRequest, context: grpc.aio.ServicerContext
@@ -362,8 +382,6 @@ class Api:
         """Return why an older node could not apply this operation; empty if all nodes can."""
         if op == "reshape" and self._cache.view.config.feature_level < SHARDS:
             return "not all brokers know shards yet"
-        if op in {"learn", "rebuild"} and self._engine.feature_level < STORED_VIEWS:
-            return "start all meta nodes, with the newest release"
         return ""
 
     def _configure_obstacle(self, change: meta.Configure) -> str:

@@ -108,12 +108,13 @@ class GrowingServer(Server):
 
     async def _prepare_member(self) -> None:
         # A single server does not import gRPC.
-        from broker_node.cluster.membership import adoption, copied_acl, first_broker  # noqa: PLC0415
+        from broker_node.cluster.membership import adoption, copied_acl, first_broker, floor  # noqa: PLC0415
 
         settings, wait = self._given, self._start_wait
         check_cluster(settings)
         async with first_broker.client_of(settings) as client:
             if settings.uses_disk:
+                await wait.until(partial(floor.check_before_marking, client, settings))
                 await wait.until(
                     partial(adoption.adopt, settings, client, self._merge_workers, wait.show)
                 )

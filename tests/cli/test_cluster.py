@@ -24,7 +24,7 @@ from meta_service.api.client import MetaClient
 from meta_service.api.summary import summary
 from meta_service.api.v1 import meta_pb2 as meta
 from mq9.cli.common import exits
-from mq9.common.config.features import FEATURE_LEVEL, SHARDS
+from mq9.common.config.features import SHARDS
 from mq9.errors import Mq9Error
 from tests.cli.cluster_up import SLOTS, Up, end, register, start
 from tests.cli.conftest import COMMAND, Cli, environment
@@ -430,9 +430,7 @@ def test_status_shows_meta_nodes_brokers_and_slots(three: Up) -> None:
     assert sum(broker["follows"] for broker in status["brokers"]) == 2 * SLOTS
     assert all(sorted(slot["in_sync"]) == ["b1", "b2", "b3"] for slot in status["slots"])
     lines = three.ok("cluster", "status").lines
-    # they have named no level
-    upgrade = f"feature level {FEATURE_LEVEL} waits until brokers b1, b2, b3 run the new release"
-    assert lines[0] == f"healthy: 3 brokers serve {SLOTS} slots with 3 replicas each; {upgrade}"
+    assert lines[0] == f"healthy: 3 brokers serve {SLOTS} slots with 3 replicas each"
     assert lines[1].startswith("meta1\t127.0.0.1:")
     assert lines[2].startswith("b1\talive\tb1:2\tb1:1\t-\t")
     assert "under replicated\t0" in lines

@@ -17,7 +17,7 @@ from broker_node.mailbox.audit_log import AuditEvent
 from broker_node.mailbox.reports.lag_reporter import LagReporter
 from broker_node.storage.memory_store import MemoryStore
 from meta_service.api.v1 import meta_pb2 as meta
-from mq9.common.config.features import WITHOUT_STORAGE
+from mq9.common.config.features import FEATURE_LEVEL, WITHOUT_STORAGE
 from mq9.common.config.limits import AUDIT_EVENTS_RELAYED_MAX
 from mq9.common.config.settings import Settings, resolve
 from mq9.errors import Mq9Error, UnavailableError
@@ -69,7 +69,7 @@ def test_it_waits_for_a_cluster_that_knows_weight_0() -> None:
         meta.Broker(id="old", feature_level=WITHOUT_STORAGE - 1),
         meta.Broker(id="new", feature_level=WITHOUT_STORAGE),
     ]
-    with pytest.raises(Mq9Error, match="upgrade all meta nodes, then start old with"):
+    with pytest.raises(Mq9Error, match="start old with this release"):
         check_cluster_level(
             meta.Delta(
                 config=meta.ClusterConfig(feature_level=WITHOUT_STORAGE - 1), brokers=brokers
@@ -103,7 +103,7 @@ def view(rev: int, names: str, leaders: str = "ab") -> meta.Delta:
     return meta.Delta(
         rev=rev,
         full=True,
-        config=meta.ClusterConfig(cluster_id=b"id"),
+        config=meta.ClusterConfig(cluster_id=b"id", feature_level=FEATURE_LEVEL),
         brokers=brokers,
         slots=slots,
     )

@@ -254,21 +254,27 @@ async def register_linked(client: MetaClient, request: meta.RegisterRequest) -> 
         stream.cancel()
 
 
-async def bootstrapped(cluster: MetaCluster, brokers: int = 1) -> meta.Delta:
-    """Register brokers, and return the view when every slot has a leader. The brokers send no heartbeats, so
-    their sessions must be long."""
+async def founded(cluster: MetaCluster) -> None:
+    """Wait until the nodes have created the cluster, so that brokers can register."""
     await cluster.leader()
     async with cluster.client() as client:
 
-        async def created() -> meta.Delta | None:
-            view = await client.view()
-            return view if view.config.cluster_id else None
+        async def has_id() -> bool:
+            return bool((await client.view()).config.cluster_id)
+
+        await until("a new cluster", has_id)
+
+
+async def bootstrapped(cluster: MetaCluster, brokers: int = 1) -> meta.Delta:
+    """Register brokers, and return the view when every slot has a leader. The brokers send no heartbeats, so
+    their sessions must be long."""
+    await founded(cluster)
+    async with cluster.client() as client:
 
         async def assigned() -> meta.Delta | None:
             view = await client.view()
             return view if view.slots and all(slot.primary for slot in view.slots) else None
 
-        await until("a new cluster", created)
         for number in range(brokers):
             name = f"b{number}"
             await client.register(

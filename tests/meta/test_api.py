@@ -18,10 +18,18 @@ from broker_node.cli.clusters.cluster_status import ClusterStatus
 from meta_service.api.client import Access, MetaClient
 from meta_service.api.rpc import CHANNEL_OPTIONS
 from meta_service.api.v1 import meta_pb2 as meta
-from mq9.common.config.features import FEATURE_LEVEL, SHARDS
+from mq9.common.config.features import FEATURE_LEVEL, FLOOR, SHARDS
 from mq9.errors import Mq9Error
 from tests.broker.failed_start import failed_start
-from tests.meta.cluster import SHORT_TIMES, STORE, MetaCluster, bootstrapped, command, until
+from tests.meta.cluster import (
+    SHORT_TIMES,
+    STORE,
+    MetaCluster,
+    bootstrapped,
+    command,
+    founded,
+    until,
+)
 from tests.meta.commands import register
 from tests.support.certificates import Authority
 from tests.support.ports import free_ports
@@ -106,18 +114,20 @@ async def broker(client: MetaClient, name: str) -> meta.Broker:
 
 @pytest.mark.long
 async def test_level_rises_without_a_registration(tmp_path: Path) -> None:
-    """A node that has not connected counts as one of an old release."""
+    """A node that has not connected counts as one of the cluster's level."""
     cluster = MetaCluster(tmp_path, **{**SHORT_TIMES, "lease_s": 300, "session_s": 600})
     session = ClusterSession(meta=",".join(cluster.addresses), timeout=60)
     async with cluster, AsyncExitStack() as stack:
-        await cluster.leader()
+        await founded(cluster)
+        async with cluster.client() as client:
+            await client.register(register("a", feature_level=FLOOR))
         cluster.kill()
         cluster.start("n0", "n1")
         await cluster.leader()
         sender = await stack.enter_async_context(HeartbeatSender(cluster, "a", FEATURE_LEVEL))
         await sender.renewals(2)
         status = await ClusterStatus.read(session)
-        assert status.view.config.feature_level == 0
+        assert status.view.config.feature_level == FLOOR
         assert (
             status.upgrade
             == f"feature level {FEATURE_LEVEL} waits until meta nodes n2 run the new release"

@@ -20,7 +20,7 @@ from meta_service.integrity import MARK_VERSION, read_tables, with_checksum
 from meta_service.state import CONFIG_KEY
 from meta_service.transport import Identity
 from meta_service.upgrades import plan_raise
-from mq9.common.config.features import FEATURE_LEVEL, MARKED_DATA, RAISED_LEVELS
+from mq9.common.config.features import FEATURE_LEVEL, FLOOR, MARKED_DATA, RAISED_LEVELS
 from mq9.errors import Mq9Error
 from tests.meta.cluster import until
 from tests.meta.commands import CommandedView, StoredStateMachine, register
@@ -173,7 +173,7 @@ async def test_the_level_waits_for_the_last_old_meta_node(tmp_path: Path) -> Non
 
 
 async def check_levels(engines: list[Engine], addresses: dict[str, tuple[str, int]]) -> None:
-    """The third node announces no feature level, and then that of this release."""
+    """The third node announces the level of the previous release, and then that of this one."""
 
     async def broker_level(announced: int) -> int:
         """The level that the cluster has for a broker that registers."""
@@ -191,13 +191,13 @@ async def check_levels(engines: list[Engine], addresses: dict[str, tuple[str, in
 
     # The third node connects and announces a feature level, but takes no part in Raft.
     peers = {name: port for name, (_, port) in addresses.items() if name != "n2"}
-    async with running(Node(Identity("n2", "mq9"), peers, addresses["n2"][1], feature_level=0)):
+    async with running(Node(Identity("n2", "mq9"), peers, addresses["n2"][1], feature_level=FLOOR)):
 
         async def is_founded() -> bool:
             return any(engine.state.view.is_bootstrapped for engine in engines)
 
         await until("a founded cluster", is_founded)
-        assert await broker_level(announced=0) == 0
+        assert await broker_level(announced=FLOOR) == FLOOR
     async with running(
         Node(Identity("n2", "mq9"), peers, addresses["n2"][1], feature_level=FEATURE_LEVEL)
     ):

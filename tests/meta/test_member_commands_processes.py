@@ -62,7 +62,7 @@ async def until_logged(cluster, name, text):
     await until(f"{text!r} in the log of {name}", probe)
 
 
-async def register_broker(cluster, level=FEATURE_LEVEL):
+async def register_broker(cluster):
     async with cluster.client() as client:
         await cluster.leader()
 
@@ -75,7 +75,7 @@ async def register_broker(cluster, level=FEATURE_LEVEL):
         await until("a new cluster", is_founded)
         addresses = {"peer_address": "127.0.0.1:1", "client_address": "127.0.0.1:2"}
         await client.register(
-            meta.RegisterRequest(node="b0", disk_id=b"b0", feature_level=level, **addresses)
+            meta.RegisterRequest(node="b0", disk_id=b"b0", feature_level=FEATURE_LEVEL, **addresses)
         )
         await until("a leader of every slot", is_assigned)
 
@@ -86,13 +86,6 @@ class IgnoredEvents:
 
     def on_lease_changed(self, is_valid):
         pass
-
-
-async def test_a_cluster_with_an_older_broker_refuses(tmp_path):
-    async with MetaCluster(tmp_path, size=1, **STORE) as cluster, cluster.client() as client:
-        await register_broker(cluster, level=8)
-        with pytest.raises(Mq9Error, match=r"release after 0\.7: b0\. Finish the upgrade"):
-            await client.change_members(meta.MembersRequest(add=[add_machine(cluster, "n1")]))
 
 
 async def test_a_cluster_with_tls_but_no_secret_refuses(tmp_path):

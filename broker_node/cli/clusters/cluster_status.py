@@ -18,6 +18,7 @@ from broker_node.cli.clusters.cluster_session import ClusterSession
 from broker_node.cli.clusters.peers import print_peers
 from meta_service.api.client import MetaClient
 from meta_service.api.data_brokers import data_brokers
+from meta_service.api.floor import floor_problem
 from meta_service.api.jobs import stalled_text
 from meta_service.api.missing_brokers import rebuild_text
 from meta_service.api.shards import shard_of, shards_in
@@ -243,7 +244,9 @@ class ClusterStatus:
 
     @property
     def upgrade(self) -> str:
-        """What an upgrade waits for; empty if there is none."""
+        """What an upgrade waits for; empty without one, or if `problems` names its obstacle."""
+        if floor_problem(self.view, self.meta_levels):
+            return ""
         return upgrade_text(self.view, self.heartbeats, self.meta_levels)
 
     def problems(self) -> list[str]:
@@ -272,6 +275,9 @@ class ClusterStatus:
 
     def _lost_redundancy(self) -> Iterator[str]:
         """Yield the missing brokers, links, meta nodes and replicas."""
+        # This comes first, because it is the reason why an upgraded process is missing.
+        if too_old := floor_problem(self.view, self.meta_levels):
+            yield too_old
         if names := ", ".join(self._fenced_brokers()):
             remedy = "start the broker again, or remove it with `mq9 cluster forget`"
             yield f"no heartbeat from {names}: {remedy}"

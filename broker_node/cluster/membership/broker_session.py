@@ -34,6 +34,7 @@ from broker_node.base.start_wait import StartWait
 from broker_node.base.ticks import aligned_delay_s
 from broker_node.cluster.membership.cluster_time import ClusterTime
 from broker_node.cluster.membership.first_broker import check_view
+from broker_node.cluster.membership.floor import check_floor
 from broker_node.cluster.membership.heartbeats import HeartbeatThread
 from broker_node.cluster.membership.isr_client import IsrClient
 from broker_node.cluster.membership.known_addresses import KnownAddresses
@@ -49,11 +50,12 @@ from broker_node.mailbox.reports.lag_reporter import LagReporter
 from broker_node.storage.interface import Store
 from meta_service.api.client import Access, MetaClient
 from meta_service.api.data_brokers import data_brokers
+from meta_service.api.floor import floor_text, older_brokers
 from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.api.versions import is_behind, known_view
 from mq9 import __version__
 from mq9.common.base.clock import Clock
-from mq9.common.config.features import FEATURE_LEVEL, PROMISES
+from mq9.common.config.features import FEATURE_LEVEL, FLOOR, PROMISES
 from mq9.common.config.limits import SLOTS
 from mq9.common.config.peer_status import PeerStatus
 from mq9.common.config.settings import Settings
@@ -162,6 +164,7 @@ class BrokerSession:
         # The times in replies to heartbeats, as arguments for `ClusterTime.observe`.
         self._times: deque[tuple[float, float, int, int]] = deque()
         self._is_elsewhere = False  # the meta service is that of another cluster
+        self._is_refusing_view = False  # for good, so the membership ends
         self._lease_timer: asyncio.TimerHandle | None = None
         self._first_lease = asyncio.Event()
         self.failure: Mq9Error | None = None  # the error that ended the membership for good
@@ -212,6 +215,7 @@ class BrokerSession:
     async def _join(self) -> Mq9Error | None:
         """Try once to register. Return the error if the meta service rejects this broker."""
         view = await self._first_view()
+        await check_floor(self.client, view, self.node)
         check_view(view, self._settings)
         if self.without_storage:
             check_cluster_level(view)
@@ -571,10 +575,10 @@ class BrokerSession:
         logged_text = ""
         while self._is_registering:
             try:
-                await self._catch_up()
+                await check_floor(self.client, await self._catch_up(), self.node)
                 await self._register()
             except Mq9Error as failure:
-                if self._is_elsewhere:
+                if self._is_refusing_view:
                     raise
                 if failure.text != logged_text:
                     logged_text = failure.text
@@ -583,8 +587,8 @@ class BrokerSession:
             else:
                 self._is_registering = False
 
-    async def _catch_up(self) -> None:
-        """Get the present view before a registration, and teach the service what it lacks.
+    async def _catch_up(self) -> meta.Delta:
+        """Return the present view before a registration, and teach the service what it lacks.
 
         A restored service counts revisions again, so a lease could otherwise be valid for an older
         view.
@@ -599,10 +603,11 @@ class BrokerSession:
         cannot_learn = has_data(view.slots) or is_rebuild_without_data
         if known is None or (not self._is_ours(view) and cannot_learn):
             self._apply(view)
-            return
+            return view
         view = await self.view_check.teach(self.client, view, known)
         if not self._is_behind(view):
             self._apply(view)
+        return view
 
     # --- The lease --------------------------------------------------------------------------------
 
@@ -648,13 +653,13 @@ class BrokerSession:
     # --- The view ---------------------------------------------------------------------------------
 
     async def _watch(self) -> None:
-        """Follow the view until this task is cancelled, or the service is of another cluster."""
+        """Follow the view until this task is cancelled, or `_apply` refuses it."""
         while True:
             try:
                 await self._follow_changes()
                 await self._compare_views()
             except Mq9Error as failure:
-                if self._is_elsewhere:
+                if self._is_refusing_view:
                     raise
                 # Try again: an operator can correct a wrong token, or too many streams.
                 log.warning("cannot watch the meta service: %s", failure)
@@ -702,18 +707,20 @@ class BrokerSession:
         return is_behind(view, self._known())
 
     def _apply(self, delta: meta.Delta) -> None:
-        """Apply a change to the view. Raises INVALID_REQUEST if it is of another cluster.
+        """Apply a change to the view.
 
-        A change that is older than the view comes from a meta node that lags, and is ignored.
+        Raises INVALID_REQUEST if it is of another cluster, or brings too old a broker. A change
+        that is older than the view comes from a meta node that lags, and is ignored.
         """
         if not self._is_ours(delta):
-            self._is_elsewhere = True
+            self._is_elsewhere = self._is_refusing_view = True
             reason = "the meta service at these addresses now belongs to another cluster"
             if not has_data(self.slots.values()):
                 reason += "; this broker has no data, and joins it at its next start"
             raise error("INVALID_REQUEST", reason=reason)
         if self._is_outdated(delta):
             return
+        self._refuse_older_brokers(delta)
         # The replies come first, because a new access document can disconnect their clients. The
         # broker reads no further request until this method has returned.
         self._confirm_changes(delta.rev)
@@ -725,6 +732,16 @@ class BrokerSession:
             self._notify(self._events.on_view_changed, news)
         self._lease.on_applied(self.rev)
         self._update_lease()
+
+    def _refuse_older_brokers(self, delta: meta.Delta) -> None:
+        """Raise INVALID_REQUEST if an older meta leader has admitted too old a broker.
+
+        The view never gets its session, so this broker accepts no link from it.
+        """
+        level = delta.config.feature_level if delta.HasField("config") else self.feature_level
+        if level < FLOOR and (older := older_brokers(delta.brokers)):
+            self._is_refusing_view = True
+            raise error("INVALID_REQUEST", reason=floor_text(level, [], older))
 
     def _is_outdated(self, delta: meta.Delta) -> bool:
         """Whether a change is older than the view.

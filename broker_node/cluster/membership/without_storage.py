@@ -32,7 +32,7 @@ def empty_store(settings: Settings) -> MemoryStore:
 def check_cluster_level(view: meta.Delta) -> None:
     """Raise UNAVAILABLE while the cluster is too old for brokers without storage.
 
-    An older meta node would read weight 0 as the default weight, and give this broker slots.
+    The meta service would reject the registration, which would end the start.
     """
     if view.config.feature_level >= WITHOUT_STORAGE:
         return
@@ -45,6 +45,6 @@ def check_cluster_level(view: meta.Delta) -> None:
     reason = (
         f"a broker without storage needs feature level {WITHOUT_STORAGE}, "
         f"and the cluster has {view.config.feature_level}: "
-        f"upgrade all meta nodes, then start {older} with the new release"
+        f"start {older} with this release, or use `mq9 cluster forget`"
     )
     raise error("UNAVAILABLE", reason=reason)

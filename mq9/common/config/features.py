@@ -230,6 +230,8 @@ begins.
 from typing import Final
 
 FEATURE_LEVEL: Final = 13  # of this release
+FLOOR: Final = 12  # the oldest level from which a rolling upgrade can come
+FLOOR_RELEASE: Final = "0.11"  # the first release of that level
 OWNER_TOKENS: Final = 2
 ACCESS_DOCUMENT: Final = 2
 ACCOUNTS: Final = 2
