@@ -21,7 +21,7 @@ class Position(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """What a node announces about its log when it connects. An older release announces zeros."""
+    """What a node announces about its log when it connects."""
 
     term: int = 0
     last: Position = Position()

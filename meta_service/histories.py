@@ -50,7 +50,7 @@ def first_difference(
 ) -> int | None:
     """Return the index of an entry that this node and a peer have committed differently, if any.
 
-    The logs need not overlap, and an older release announces no samples.
+    The logs need not overlap.
     """
 
     def contradicts(index: int, term: int) -> bool:

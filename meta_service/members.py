@@ -103,7 +103,7 @@ class Members:
         # Empty until the first leader, in a new or restored directory or one of an older release.
         self.stored = stored_members(directory, self._flag)
         self._led_alone = read_members(directory) == (frozenset({node}),)
-        # The configured list of each peer that has announced one. Older releases do not.
+        # The configured list of each peer that has announced one.
         self._announced: dict[str, Names] = {}
         # The end of the leader's log in the newest message that this node has followed.
         self._followed = Position()

@@ -6,8 +6,7 @@ majority has repeated it, no other node can have been elected before the round b
 that majority would have voted in a later term, and would have rejected the message.
 
 A follower repeats no number while it joins, or needs a new entry to catch up (admission.py).
-Neither does one of an older release. While such a peer is connected, the leader logs its barriers
-instead.
+While such a peer is connected, the leader logs its barriers instead.
 """
 
 from collections.abc import Iterable

@@ -415,7 +415,7 @@ class Transport:
                 self._events.on_introduction(info)
 
     def _has_another_token(self, hello: pb.Hello, secret: bytes, nonce: bytes) -> bool:
-        """Whether our API would reject the token of the sender. Release 0.8 announces none."""
+        """Whether our API would reject the token of the sender. One without a token has none."""
         accepted = [token_mac(secret, nonce, token) for token in self._identity.tokens]
         return bool(accepted and hello.token_mac) and hello.token_mac not in accepted
 

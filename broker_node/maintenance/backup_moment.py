@@ -94,7 +94,7 @@ def back_up_parts(
                 break
             time.sleep(rest_s)
         else:
-            reason = "the brokers did not pause together: they are overloaded, or one of them runs an earlier release"
+            reason = "the brokers did not pause together: they are overloaded"
             raise error("UNAVAILABLE", reason=reason)
         if not any(logs):
             raise error("UNAVAILABLE", reason="no meta node has the data of the cluster")
@@ -115,7 +115,7 @@ def back_up_parts(
 def finish_parts(parts: Sequence[Part], results: Sequence[Any]) -> None:
     """Tell the parts that have stored something that the whole backup is complete."""
     for part in compress(parts, results):
-        with suppress(Mq9Error):  # A part of release 0.8 has ended already.
+        with suppress(Mq9Error):  # The backup is complete, also if a part has ended meanwhile.
             part("finish")
 
 

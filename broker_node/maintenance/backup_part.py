@@ -96,7 +96,7 @@ class LocalPart:
     def pause(self) -> None:
         """Ask a broker to pause its commits, and hold its data.
 
-        A broker that is stopped, or of an earlier release, does not reply to the request.
+        A broker that is stopped does not reply to the request.
         """
         directory = self.data.directory
         # If the disk is full or read-only, `resume` finds out whether the data has changed.

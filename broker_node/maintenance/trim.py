@@ -67,7 +67,7 @@ def _trim_file(path: Path) -> None:
             shrunk_s = time.monotonic()
         elif time.monotonic() > shrunk_s + _STALLED_S:
             request.unlink(missing_ok=True)
-            reason = f"the server does not trim {path}: it has stopped, or runs an older release"
+            reason = f"the server does not trim {path}: it has stopped, or hangs"
             raise error("UNAVAILABLE", reason=reason)
 
 

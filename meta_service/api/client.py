@@ -151,7 +151,7 @@ class MetaClient:
         return await self._call("ReportPositions", request, meta.PositionsReply)
 
     async def plan_hand_overs(self, request: meta.HandOverRequest) -> meta.HandOverReply:
-        """Return the shards that a broker is to hand over. An older service raises INTERNAL."""
+        """Return the shards that a broker is to hand over."""
         return await self._call("PlanHandOvers", request, meta.HandOverReply)
 
     async def commit_offsets(self, request: meta.CommitOffsetsRequest) -> meta.CommitOffsetsReply:
@@ -161,16 +161,8 @@ class MetaClient:
         return await self._write("Admin", request, meta.AdminReply)
 
     async def change_members(self, request: meta.MembersRequest) -> meta.MembersReply:
-        """Order a change of the meta nodes, or ask how far it is. 0.7 raises INVALID_REQUEST."""
-        try:
-            return await self._call("ChangeMembers", request, meta.MembersReply)
-        except Mq9Error as failure:
-            cause = failure.__cause__
-            code = cause.code() if isinstance(cause, grpc.aio.AioRpcError) else None
-            if code is not grpc.StatusCode.UNIMPLEMENTED:
-                raise
-        reason = "a meta node runs release 0.7 or older: upgrade all meta nodes and brokers first"
-        raise error("INVALID_REQUEST", reason=reason)
+        """Order a change of the meta nodes, or ask how far it is."""
+        return await self._call("ChangeMembers", request, meta.MembersReply)
 
     async def view(self, *, deadline_s: float | None = None) -> meta.Delta:
         """Read the whole state, linearizably. `deadline_s` replaces the client's deadline."""

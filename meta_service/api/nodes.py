@@ -109,7 +109,7 @@ class MetaNodes:
         return is_ours or self._uses_other_cluster
 
     def learn(self, cluster_id: bytes, members: Sequence[str]) -> None:
-        """A node of the broker's cluster has replied. One of an older release names no members."""
+        """A node of the broker's cluster has replied. One without a leader names no members."""
         if not members and cluster_id == self._known.cluster_id:
             members = self._known.members
         self._known = _StoredMembers(self.configured, cluster_id, tuple(members))

@@ -55,7 +55,7 @@ def test_small_differences_are_corrected_in_steps() -> None:
     assert abs(broker.heartbeat()) <= 1
 
 
-def test_older_meta_node_leaves_the_clock_alone() -> None:
+def test_reply_without_a_time_leaves_the_clock_alone() -> None:
     broker = Broker(HOUR_MS)
     broker.time.observe(0.0, 1.0, 0)
     assert (broker.time.time_ms(), broker.clock.shift_ms) == (0, 0)

@@ -3,10 +3,7 @@
 from contextlib import closing
 from typing import NamedTuple
 
-from broker_node.cluster.membership.peer_status import PeerStatuses
-from meta_service.api.v1 import peer_pb2 as peer
 from mq9.common.config.limits import RECLAIM_TICK_S
-from mq9.testing.clock import ManualClock
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.cluster.in_process_steps import fetch
 
@@ -33,10 +30,3 @@ def test_only_the_shard_without_free_space_refuses_messages() -> None:
         del commit.have_replicas_space
         cluster.advance(RECLAIM_TICK_S)
         assert client.send(boxes[0], b"new")["msg_id"] == 2
-
-
-def test_full_broker_of_an_earlier_release_gets_space() -> None:
-    statuses, link = PeerStatuses(lambda: True, ManualClock()), NamedLink("old")
-    for space_level, wants_space in ((peer.NO_ROOM, True), (peer.ENOUGH_ROOM, False)):
-        statuses.received[link] = peer.Standing(room=space_level)
-        assert bool(statuses.disk_reports()["old"].delete_bytes) is wants_space

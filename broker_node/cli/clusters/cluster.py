@@ -31,7 +31,6 @@ from mq9.common.config.limits import REBUILD_AFTER_S_MAX
 from mq9.common.config.listeners import OPTIONAL_FOR_CLIENTS
 from mq9.common.config.settings import FIELDS, env
 from mq9.common.files.text_files import read_end
-from mq9.errors import error
 
 if TYPE_CHECKING:
     from meta_service.api.v1 import meta_pb2 as meta
@@ -417,9 +416,6 @@ async def rebuild_after(
     after_s = math.ceil(after_s)
     async with session.client() as client:
         await change_cluster(client, configure={"rebuild_after_s": after_s})
-        # A meta node of release 0.7 ignores the field, and reports success.
-        if (await client.view()).config.rebuild_after_s != after_s:
-            raise error("INVALID_REQUEST", reason="upgrade all brokers and meta nodes first")
     text = "replicas are not rebuilt automatically"
     if after_s:
         text = f"the replicas of a missing broker are rebuilt after {output.duration_text(after_s)}"

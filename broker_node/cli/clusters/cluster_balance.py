@@ -11,12 +11,10 @@ from meta_service.api.shard_plan import follows_plan, plan_shards
 from meta_service.api.shards import shard_of
 from meta_service.api.summary import balancing_transfers
 from meta_service.api.v1 import meta_pb2 as meta
-from mq9.errors import Mq9Error
 
 POLL_S: Final = 0.2
 # After this time without a change, the leaders of the remaining slots do not hand them over.
 STALLED_S: Final = 8.0
-PAUSE_S: Final = 0.1  # The time between two changes that an older meta service executes.
 
 
 async def distribute_leaders(client: MetaClient) -> tuple[int, int]:
@@ -25,12 +23,7 @@ async def distribute_leaders(client: MetaClient) -> tuple[int, int]:
     Returns the number of slots whose leader changed, and the number that are still misplaced.
     """
     before = {slot.slot: slot.primary for slot in (await client.view()).slots}
-    try:
-        await client.admin(meta.AdminRequest(balance=meta.Balance()))
-    except Mq9Error as failure:
-        if failure.code != "INVALID_REQUEST":
-            raise
-        await _transfer_all(client)  # The meta service is older than this command.
+    await client.admin(meta.AdminRequest(balance=meta.Balance()))
     leaders = before
     changed_s = time.monotonic()
     while True:
@@ -57,13 +50,3 @@ def misplaced_slots(view: meta.Delta) -> int:
     places = places_of(broker for broker in view.brokers if broker.id in counted)
     plan = plan_shards(view.config, places, view.slots)
     return sum(bool(plan.next_leader(slot)) for slot in view.slots)
-
-
-async def _transfer_all(client: MetaClient) -> None:
-    """Plan the transfers here, and order them one by one."""
-    view = await client.view()
-    for slot, to in balancing_transfers(view.brokers, view.slots):
-        change = meta.TransferPrimary(slot=slot.slot, epoch=slot.epoch, ver=slot.ver, to=to)
-        # The result is ignored: a slot that changed at the same time keeps its leader.
-        await client.admin(meta.AdminRequest(transfer=change))
-        await asyncio.sleep(PAUSE_S)

@@ -203,7 +203,7 @@ def server(
 
 
 def _model_services(backlog: dict[str, Any]) -> dict[str, int]:
-    """Return a text and its level for each model service. Release 0.9 reports none."""
+    """Return a text and its level for each model service."""
     levels = {}
     for broker in backlog.get("brokers", ()):
         for each in broker.get("model_services", ()):
@@ -229,10 +229,7 @@ def _unlinked_peers(backlog: dict[str, Any]) -> dict[str, int]:
 
 
 def _almost_full(backlog: dict[str, Any]) -> dict[str, int]:
-    """Return the percentage of each quota and mailbox that is almost full, by its name.
-
-    A broker of an earlier release reports none.
-    """
+    """Return the percentage of each quota and mailbox that is almost full, by its name."""
     found = backlog.get("almost_full", {})
     percents: dict[str, int] = {}
     for each in found.get("quotas", ()):
@@ -286,10 +283,6 @@ async def mailbox(
             result.fail(UNKNOWN, f"mailbox {address} has no group {group}")
         elif groups:
             result.measure("lag", lag, "", warn_lag, crit_lag, is_capped=is_capped)
-        # A capped lag can be anything up to the number of messages.
-        may_exceed = is_capped and any(lag <= each < info.messages for each in thresholds)
-        if may_exceed and result.level == OK:
-            result.fail(UNKNOWN, f"lag is at least {lag}; upgrade the broker to count further")
 
 
 async def _count_lag(
@@ -298,8 +291,7 @@ async def _count_lag(
     """Return the largest lag, counted up to `limit`, and whether it may be higher."""
     reply = await client.command("MAILBOX.INFO", address, fields={"lag_limit": limit})
     groups = [each for each in reply["groups"] if group in (None, each["name"])]
-    is_counted = "lag_limit" in reply  # A broker up to release 0.8 ignores the field.
-    is_capped = not is_counted or any("lag_capped" in each for each in groups)
+    is_capped = any("lag_capped" in each for each in groups)
     return max((each["lag"] for each in groups), default=0), is_capped
 
 

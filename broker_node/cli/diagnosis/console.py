@@ -152,7 +152,7 @@ def _has_lost_its_port(data_dir: Path, monitor: str) -> bool:
 
     from mq9.access.local_servers import ID_FILE, running_id  # noqa: PLC0415
 
-    # Older releases write no such file, so nothing shows whether they run.
+    # Without that file, nothing shows whether a broker runs.
     if not os.access(data_dir / ID_FILE, os.R_OK) or running_id(data_dir):
         return False
     url = urlsplit(monitor)

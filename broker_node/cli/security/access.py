@@ -82,7 +82,7 @@ async def read_names(session: Session, address: bytes) -> ClusterNames | None:
     async with session.client() as client:
         try:
             reply = await client.command("PEER.STATUS", fields={})
-        except RequestError as failure:  # no grant, or an older broker
+        except RequestError as failure:  # no grant
             output.note(f"{failure.text}\n{NO_PEERS}")
             return None
     return ClusterNames.of(reply["cluster"], ",".join(peer["name"] for peer in reply["peers"]))
@@ -463,9 +463,7 @@ async def _principal_of_token(session: Session) -> Principal:
     if not token:
         raise click.UsageError("standard input has no access token")
     async with session.client() as client:
-        verdict = (await client.command("ACCESS.GET", fields={"token": token})).get("token")
-    if verdict is None:
-        raise error("INVALID_REQUEST", reason="only brokers from release 0.11 on explain a token")
+        verdict = (await client.command("ACCESS.GET", fields={"token": token}))["token"]
     if "user" not in verdict:
         raise error("FORBIDDEN", reason=f"the access token is not valid: {verdict['reason']}")
     groups = [each for each in verdict["groups"] if not each.startswith(WORD_PREFIX)]

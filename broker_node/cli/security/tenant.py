@@ -39,7 +39,7 @@ from mq9.access.tenants import (
 from mq9.cli.common import output
 from mq9.cli.common.command import Session, command
 from mq9.cli.common.parameters import Verbs, argument, option
-from mq9.errors import Forbidden, RequestError, error
+from mq9.errors import Forbidden, error
 
 if TYPE_CHECKING:
     from mq9.client.client import Client
@@ -48,11 +48,10 @@ app = Verbs(
     help="Add, list and remove tenants: separate mailboxes, agents, subjects and streams for each customer."
 )
 
-# A removal by an earlier release has a temporary user, whose name is this and that of the tenant.
+# An unfinished removal by an earlier release has left a user, named by this and the tenant.
 _REMOVER_PREFIX: Final = "removal:"
 # The names of the users follow. A repeated removal needs them to find their sessions and wills.
 _DELETED_USERS_COMMENT: Final = "# Removing the tenant {name}, which had these users:"
-_OLDER_BROKERS: Final = "not all brokers have the newest release"
 
 Name = Annotated[str, argument("Name of the tenant, and its prefix: a-z and 0-9.")]
 
@@ -66,19 +65,14 @@ class _TenantState:
     collisions: dict[str, list[str]] = field(default_factory=dict)
 
 
-async def _state_of(client: Client, name: str, **fields: object) -> _TenantState | None:
-    """Collect the state of a tenant from all partitions. Returns None if a broker is too old."""
+async def _state_of(client: Client, name: str, **fields: object) -> _TenantState:
+    """Collect the state of a tenant from all partitions."""
     state = _TenantState()
     partition = 0
     while True:
-        try:
-            reply = await client.command(
-                "TENANT.STATE", str(partition), fields={"name": name, **fields}
-            )
-        except RequestError as failure:
-            if failure.code != "UNKNOWN_COMMAND":
-                raise
-            return None
+        reply = await client.command(
+            "TENANT.STATE", str(partition), fields={"name": name, **fields}
+        )
         state.found.update(reply["found"])
         state.collisions |= reply["collisions"]
         if "next" not in reply:
@@ -86,15 +80,13 @@ async def _state_of(client: Client, name: str, **fields: object) -> _TenantState
         partition = reply["next"]
 
 
-def _colliding_agents(name: str, lines: Lines, state: _TenantState | None) -> list[str]:
+def _colliding_agents(name: str, lines: Lines, state: _TenantState) -> list[str]:
     """Return the agents outside the tenant whose mail it can read.
 
     Such an agent has a mailbox already, or a grant permits to run it.
     """
     agents = {agent for agent in agents_in(grants_in(lines)) if tenant_with_mail_of(agent) == name}
-    if state is not None:
-        agents.update(state.collisions)
-    return sorted(agents)
+    return sorted(agents.union(state.collisions))
 
 
 @command(app, "add")
@@ -126,8 +118,7 @@ async def add(
     _check_no_lines(name, group, lines)
     state = await _existing_state(session, name)
     _check_unused(name, lines, state, may_adopt=adopt)
-    has_older_brokers = state is None
-    tenant_line = f"tenant {name}" if adopt or has_older_brokers else f"tenant {name} {EXACT}"
+    tenant_line = f"tenant {name}" if adopt else f"tenant {name} {EXACT}"
 
     def edit(lines: Lines) -> Lines:
         if user_line in lines:  # The reply to an earlier attempt was lost.
@@ -155,30 +146,27 @@ def _check_no_lines(name: str, group: str, lines: Lines) -> None:
         )
 
 
-async def _existing_state(session: Session, name: str) -> _TenantState | None:
-    """Return the data that a new tenant would get, or None if a broker is too old."""
-    unchecked = (
-        f"Existing data with the prefix {name} will belong to the tenant, and was not looked for"
-    )
+async def _existing_state(session: Session, name: str) -> _TenantState:
+    """Return the data that a new tenant would get."""
     try:
         async with session.client() as client:
-            state = await _state_of(client, name)
+            return await _state_of(client, name)
     except Forbidden as failure:  # a cluster has no access document yet
-        output.note(f"{unchecked}: {failure.text}")
+        output.note(
+            f"Existing data with the prefix {name} will belong to the tenant, "
+            f"and was not looked for: {failure.text}"
+        )
         return _TenantState()
-    if state is None:
-        output.note(f"{unchecked}, and its line lacks {EXACT}: {_OLDER_BROKERS}.")
-    return state
 
 
-def _check_unused(name: str, lines: Lines, state: _TenantState | None, *, may_adopt: bool) -> None:
+def _check_unused(name: str, lines: Lines, state: _TenantState, *, may_adopt: bool) -> None:
     """Raise INVALID_REQUEST if a new tenant would get the mail of an agent, or existing data."""
     if agents := _colliding_agents(name, lines, state):
         raise error(
             "INVALID_REQUEST",
             reason=f"a tenant {name} could read the mail of the agent {agents[0]!r}: choose another name",
         )
-    if state is not None and state.found and not may_adopt:
+    if state.found and not may_adopt:
         kinds = ", ".join(sorted(state.found))
         reason = f"there are {kinds} with the prefix {name}: choose another name, or give them to the tenant with --adopt"
         raise error("INVALID_REQUEST", reason=reason)
@@ -264,7 +252,7 @@ async def rm(
             f"Remove the tenant {name} with its users and all its data?", abort=True, err=True
         )
     async with session.client() as client:
-        collisions = (await _required_state(client, name)).collisions
+        collisions = (await _state_of(client, name)).collisions
         lines = await change_document(session, partial(begin_removal, name))
         users = sorted(_deleted_users(name, lines))
         kept = [address for addresses in collisions.values() for address in addresses]
@@ -308,16 +296,6 @@ def _deleted_users(name: str, lines: Lines) -> set[str]:
     return deleted - {each.name for each in users_in(lines)}
 
 
-async def _required_state(client: Client, name: str, **fields: object) -> _TenantState:
-    """Return the state of a tenant. Raises INVALID_REQUEST if a broker is too old."""
-    state = await _state_of(client, name, **fields)
-    if state is None:
-        raise error(
-            "INVALID_REQUEST", reason=f"the data of a tenant cannot be found: {_OLDER_BROKERS}"
-        )
-    return state
-
-
 async def _remove_data(client: Client, name: str, **fields: object) -> Counter[str]:
     """Remove the data of a tenant, and return the counts of what was removed.
 
@@ -326,7 +304,7 @@ async def _remove_data(client: Client, name: str, **fields: object) -> Counter[s
     """
     counts: Counter[str] = Counter()
     while True:
-        state = await _required_state(client, name, remove=True, **fields)
+        state = await _state_of(client, name, remove=True, **fields)
         if not state.found:
             return counts
         counts += state.found

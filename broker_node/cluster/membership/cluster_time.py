@@ -4,7 +4,7 @@ The leader of the meta service sends the time in each reply to a heartbeat
 (meta_service/cluster_time.py). The clock of the broker then shows this time, whatever the clock of
 its machine shows. Small differences are corrected in steps, and large ones at once.
 
-An older meta node sends no time. The broker then continues the time that it has.
+A new leader sends no time at first. The broker then continues the time that it has.
 """
 
 import logging
@@ -41,7 +41,7 @@ class ClusterTime:
         """Correct the clock with the times in the reply to a heartbeat.
 
         `sent_s` and `received_s` are the monotonic times of the request and of its reply. Call
-        this on the event loop, before the reply renews the lease. An older meta node sends 0.
+        this on the event loop, before the reply renews the lease. A time of 0 is unknown.
         """
         if not time_ms:
             return

@@ -34,7 +34,7 @@ log = logging.getLogger("mq9.cluster")
 ASK_S: Final = 1.0  # between two requests for a plan while there is nothing to do
 # The same after some work, because the meta service makes its plan a few times a second.
 NEXT_S: Final = 0.1
-RETRY_S: Final = 5.0  # after an error: an older meta service does not know the request
+RETRY_S: Final = 5.0  # after an error
 TOGETHER: Final = 4  # shards that are closed at the same time
 # The leases that are stored ahead in one commit. Fewer than this are stored when the shard closes.
 STEP_ROWS: Final = 1000

@@ -17,7 +17,6 @@ import msgspec
 from broker_node.mailbox.disk_space import DiskReport
 from broker_node.mailbox.reports.lag_reporter import Backlog
 from meta_service.api.v1.peer_pb2 import ENOUGH_ROOM, Room, Standing
-from mq9.common.config.limits import DISK_STEP_BYTES
 
 if TYPE_CHECKING:
     from broker_node.cluster.transport.link import BrokerLink
@@ -109,7 +108,10 @@ class PeerStatuses:
 
     def disk_reports(self) -> dict[str, DiskReport]:
         """Return the disk report of each connected broker."""
-        return {link.node: _disk_report(status) for link, status in self.received.items()}
+        return {
+            link.node: msgspec.msgpack.decode(status.disk, type=DiskReport)
+            for link, status in self.received.items()
+        }
 
     def update(self) -> None:
         """Send the status if the state of the lease has changed."""
@@ -172,13 +174,3 @@ class PeerStatuses:
             if self._clock.monotonic_s() >= until_s:
                 return
             await asyncio.sleep(POLL_S)
-
-
-def _disk_report(status: Standing) -> DiskReport:
-    """Return the disk report in a status.
-
-    A broker of release 0.7 sends none. History is deleted for it while it says that it is full.
-    """
-    if status.disk:
-        return msgspec.msgpack.decode(status.disk, type=DiskReport)
-    return DiskReport(delete_bytes=0 if status.room == ENOUGH_ROOM else 4 * DISK_STEP_BYTES)

@@ -2,7 +2,7 @@
 
 A request costs the meta leader as much CPU time as a heartbeat. So an idle broker says in its
 heartbeats that it awaits a plan, and asks for it only when a reply does not say that there is none.
-An older meta node never says so, and is polled. See docs/design/cluster.md#hand-over.
+See docs/design/cluster.md#hand-over.
 """
 
 import asyncio
