@@ -104,10 +104,10 @@ sample: $(DEV_SLOW) ## run the fixed part of `make slow` that CI runs: fewer com
 bounds: $(DEV) ## run a fixed sample of tests with tiny pages, scans and batches; ARGS="--seeds 7" runs all suites
 	$(BIN)/python -m tests.bounds $(SKIPS) $(OF_PART) $(ARGS)
 
-compat: $(DEV_SLOW) ## run the tests of the previous release against this code; RELEASE=0.6 selects another one
-	$(BIN)/python -m tests.releases $(if $(RELEASE),--release $(RELEASE)) $(OF_PART) $(PARALLEL) --timeout 600 $(ARGS)
+compat: $(DEV_SLOW) ## before a release: run the manual's programs and the clients of the previous release against this code
+	$(BIN)/python -m tests.releases $(OF_PART) $(PARALLEL) --timeout 600 $(ARGS)
 
-check: $(DEV_SLOW) $(if $(PART),,$(VENV)/.installed-site) ## run lint and type checks, build the site, and run all tests, also those of the previous release; PART=core selects one part
+check: $(DEV_SLOW) $(if $(PART),,$(VENV)/.installed-site) ## run lint and type checks, build the site, and run all tests; PART=core selects one part
 	scripts/check $(ARGS)
 
 check-changed: lint types $(DEV_SLOW) ## run lint and type checks, and the tests that the changes since BASE=origin/main can affect

@@ -31,7 +31,7 @@ jobs:
     steps:
       - uses: actions/checkout@v6
         with:
-          fetch-depth: 0  # the tests of upgrades and `make compat` read earlier releases
+          fetch-depth: 0  # the tests of upgrades read earlier releases
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:

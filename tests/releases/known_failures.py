@@ -1,4 +1,4 @@
-"""Reads known_failures.toml: the tests of earlier releases that fail, with the reasons."""
+"""Reads known_failures.toml: the tests of the previous release that fail, with the reasons."""
 
 import re
 import tomllib
@@ -7,11 +7,10 @@ from typing import Final, NamedTuple
 
 FILE: Final = Path(__file__).with_suffix(".toml")
 # Each entry has exactly one of these fields. The file explains them.
-KINDS: Final = ("corrected", "added", "open", "flaky")
+KINDS: Final = ("upgrade", "added", "open", "flaky")
 
 
 class KnownFailure(NamedTuple):
-    release: str
     new_side: str
     test: str  # an id of pytest. Without brackets, it means all cases; `*` matches any text
     kind: str
@@ -35,8 +34,7 @@ def read(path: Path = FILE) -> list[KnownFailure]:
             raise ValueError(f"{path.name}: {entry['tests']} needs one of {', '.join(KINDS)}")
         reason = " ".join(entry[kinds[0]].split())
         failures += [
-            KnownFailure(release, side, test, kinds[0], reason)
-            for release in entry["releases"]
+            KnownFailure(side, test, kinds[0], reason)
             for side in entry["new"]
             for test in entry["tests"]
         ]

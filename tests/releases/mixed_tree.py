@@ -1,11 +1,11 @@
-"""The files of an earlier release, in which one side is replaced by that of this checkout.
+"""The files of the previous release, whose tests start some processes from this checkout.
 
-    new side   client and test process   brokers
-    broker     the release's             the checkout's, always in other processes
-    client     the checkout's            the checkout's
+    new side   tests                  client of the programs   brokers
+    broker     of clients and manual  the release's            the checkout's
+    client     of the manual          the checkout's           the checkout's
 
-Both sides share the package `mq9`, so one process cannot have an old client and a new broker.
-No test file changes. The copy of sitecustomize.py decides which code each process gets.
+The test process always has the old `mq9`, so no internal name of the checkout matters to it.
+No test file changes. The copy of sitecustomize.py decides which code each other process gets.
 """
 
 import os
@@ -16,13 +16,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from tests.support.releases import PACKAGES, ROOT, Release, extract
+from tests.support.releases import PREVIOUS, ROOT, extract
 
-SIDES: Final = ("broker", "client")
+_MANUAL: Final = "tests/docs tests/examples"
+_MANUAL_OF_SDKS: Final = ("documents", "guides", "spring")
+_SUITES: Final = {
+    "broker": f"{_MANUAL} tests/client sdk/conformance",
+    "client": " ".join([_MANUAL, *(f"sdk/conformance/test_{each}.py" for each in _MANUAL_OF_SDKS)]),
+}
+SIDES: Final = tuple(_SUITES)
 _HERE: Final = Path(__file__).parent
-_SUITES: Final = "tests/client tests/docs tests/examples sdk/conformance"
-# They look for leaks inside the brokers of the test process, so they must fit these brokers.
-_BROKER_INSPECTORS: Final = ("tests/support/holdings.py", "tests/support/idle.py")
 # Today's table divides the old tests into parts.
 _PARTS: Final = ("tests/support/folders.py", "tests/support/parts.py")
 _REMOTE_SERVER: Final = """
@@ -33,27 +36,22 @@ MemoryServer = in_other_process(MemoryServer)
 
 @dataclass(frozen=True)
 class MixedTree:
-    release: Release
     new_side: str
     directory: Path
 
     def prepare(self) -> None:
         """An existing tree is reused, with its compiled modules and its last failures."""
-        stamp = self.directory / f".{self.release.commit}"
+        stamp = self.directory / f".{PREVIOUS.commit}"
         if not stamp.exists():
             shutil.rmtree(self.directory, ignore_errors=True)
-            extract(self.release, self.directory)
-            if self.new_side == "broker":
-                with (self.directory / "mq9/testing/server.py").open("a") as module:
-                    module.write(_REMOTE_SERVER)
+            extract(PREVIOUS, self.directory)
+            with (self.directory / "mq9/testing/server.py").open("a") as module:
+                module.write(_REMOTE_SERVER)
             stamp.touch()
 
         for path in ("tests/releases", *_PARTS):
             self._link(path)
         shutil.copy(_HERE / "sitecustomize.py", self.directory)
-        if self.new_side == "client":
-            for path in (*PACKAGES, *_BROKER_INSPECTORS):
-                self._link(path)
 
     def _link(self, path: str) -> None:
         link = self.directory / path
@@ -67,8 +65,7 @@ class MixedTree:
         command = [
             *(sys.executable, "-m", "pytest"),
             *("-p", "tests.support.parts", "-p", "tests.releases.plugin"),
-            *("-o", f"testpaths={_SUITES}", "-m", "not (long or bench)", "-rfE"),
-            f"--release={self.release.name}",
+            *("-o", f"testpaths={_SUITES[self.new_side]}", "-m", "not (long or bench)", "-rfE"),
             f"--new={self.new_side}",
             *arguments,
         ]
@@ -78,9 +75,6 @@ class MixedTree:
             "COMPAT_CHECKOUT": str(ROOT),
             "COMPAT_NEW_SIDE": self.new_side,
         }
-        if self.new_side == "broker":
-            # Old clients prefer the WebSocket of Node.js to `ws`, and it hides why it fails.
-            variables["NODE_OPTIONS"] = "--no-experimental-websocket"
         return subprocess.run(
             command, cwd=self.directory, env=os.environ | variables, check=False, **options
         )

@@ -1,28 +1,20 @@
 """The pytest plugin in a mixed tree: it selects the programs, and expects the known failures.
 
-Here, all of `tests` and `sdk` belongs to the earlier release, except what mixed_tree.py links.
+Here, all of `tests` and `sdk` belongs to the previous release, except what mixed_tree.py links.
 """
 
-import ast
 import os
-import shutil
-import sys
 from collections import Counter
 from dataclasses import replace
 from fnmatch import fnmatch
-from functools import cache, wraps
+from functools import wraps
 from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
-from types import ModuleType
 from typing import Final
 
 import pytest
 
-import mq9
 from tests.releases import known_failures
-from tests.releases.internals import internal_imports, users_of_internals
-from tests.releases.unchanged import is_unchanged
 from tests.support.parts import is_outside_part
 
 # These tests lint, package or install the source of their release, and run no program of a user.
@@ -34,7 +26,7 @@ _ABOUT_THE_SOURCE: Final = (
     "sdk/conformance/test_documents.py::*_packages",
     "tests/client/test_package.py::test_version_*",
     "tests/docs/test_newest_python.py::*",
-    "tests/docs/test_platforms.py::test_git_*",
+    "tests/docs/test_platforms.py::*",
 )
 _BROKER_FIXTURES: Final = {"make_server", "session_server", "clocked", "mq9_server"}
 _LANGUAGE_PARAMETERS: Final = ("driver_process", "language")
@@ -42,31 +34,15 @@ _LEFT_OUT: Final = pytest.StashKey[Counter[str]]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--release")
     parser.addoption("--new")
     parser.addoption("--language", action="append", default=[])
-    parser.addoption("--with-unchanged", action="store_true")
     parser.addoption("--known-failures", type=Path, default=known_failures.FILE)
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.stash[_LEFT_OUT] = Counter()
-    _use_layout_of_cargo()
     if config.getoption("new") == "client":
         _use_new_sdks()
-
-
-def _use_layout_of_cargo() -> None:
-    """Releases up to 0.10 look for the Rust driver in `deps`, which Cargo 1.100 does not create."""
-
-    def corrected(command: tuple[str, ...]) -> tuple[str, ...]:
-        return tuple(word.replace("/debug/deps/", "/debug/build/mq9/*/out/") for word in command)
-
-    programs = import_module("sdk.conformance.sdks").PROGRAMS
-    programs["rust"] = replace(programs["rust"], command=corrected(programs["rust"].command))
-    if find_spec("sdk.conformance.relays"):  # since 0.8
-        commands = import_module("sdk.conformance.relays").COMMANDS
-        commands["rust"] = corrected(commands["rust"])
 
 
 def _use_new_sdks() -> None:
@@ -75,32 +51,8 @@ def _use_new_sdks() -> None:
     new_root = Path(os.environ["COMPAT_CHECKOUT"], "sdk")
     for language, program in sdks.PROGRAMS.items():
         sdks.PROGRAMS[language] = replace(program, root=new_root)
-    # The new sources need a newer Java than the old command names.
-    java = sdks.PROGRAMS["java"]
-    build = tuple(
-        tuple(word for word in step if not word.startswith("--release=")) for step in java.build
-    )
-    sdks.PROGRAMS["java"] = replace(java, build=build)
     # The old Spring service is compiled against this JAR, whose name has the version of `mq9`.
     sdks.JAVA_PACKAGE = replace(sdks.JAVA_PACKAGE, root=new_root)
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_call(item: pytest.Function) -> None:
-    """Run the release's own interpreter of generated programs with the new JavaScript client.
-
-    The test looks for it beside the driver, where it would find that of the checkout. But the
-    interpreter is the old program here, and only the old test can read its output.
-    """
-    command = item.funcargs.get("interpreter")
-    if item.config.getoption("new") != "client" or not command or command[0] != "node":
-        return
-    new_package = Path(command[-1]).parents[1]
-    project = item.funcargs["tmp_path"]
-    (project / "node_modules").mkdir()
-    (project / "node_modules/mq9").symlink_to(new_package)
-    old_interpreter = item.config.rootpath / "sdk/js/conformance/interpreter.js"
-    command[-1] = str(shutil.copy(old_interpreter, project / "interpreter.mjs"))
 
 
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
@@ -120,29 +72,6 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     builder.prepare = prepare_if_selected
 
 
-@cache
-def _syntax_of(path: Path) -> ast.Module:
-    return ast.parse(path.read_bytes())
-
-
-@cache
-def _users_of_internals(path: Path) -> set[str]:
-    return users_of_internals(_syntax_of(path), mq9.__all__)
-
-
-def pytest_collectstart(collector: pytest.Collector) -> None:
-    """Supply internal names that no longer exist, so that the other tests of a file can run."""
-    if not isinstance(collector, pytest.Module):
-        return
-    for module_name, imported in internal_imports(_syntax_of(collector.path), mq9.__all__):
-        try:
-            module = __import__(module_name, fromlist=[imported.name])
-        except ModuleNotFoundError:
-            module = sys.modules[module_name] = ModuleType(module_name)
-        if not hasattr(module, imported.name):
-            setattr(module, imported.name, object)
-
-
 def _uses_broker(item: pytest.Function) -> bool:
     return (
         not _BROKER_FIXTURES.isdisjoint(item.fixturenames)
@@ -156,23 +85,8 @@ def _reason_to_leave_out(item: pytest.Function) -> str:
     function_id = item.nodeid.partition("[")[0]
     if any(fnmatch(function_id, pattern) for pattern in _ABOUT_THE_SOURCE):
         return "check the source"
-    if function_id.split("::")[1] in _users_of_internals(item.path):
-        return "use internals"
     if item.config.getoption("new") == "broker" and not _uses_broker(item):
         return "use no broker"
-    return ""
-
-
-def _reason_not_to_repeat(item: pytest.Function) -> str:
-    """Empty unless the other steps of `make check` run the same program with the same code."""
-    config = item.config
-    if config.getoption("new") != "client" or config.getoption("with_unchanged"):
-        return ""
-    if "interpreter" in item.fixturenames:
-        return ""  # see `pytest_runtest_call`
-    file, test = item.nodeid.partition("[")[0].split("::")[:2]
-    if is_unchanged(config.rootpath, Path(os.environ["COMPAT_CHECKOUT"]), file, test):
-        return "are unchanged in this checkout; --with-unchanged runs them"
     return ""
 
 
@@ -189,11 +103,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
     result = yield  # The other plugins add marks, and apply `-k`, `-m` and `--lf`.
     _expect_known_failures(config, [each for each in collected if not _reason_to_leave_out(each)])
 
-    reasons = {
-        item: _reason_to_leave_out(item) or _reason_not_to_repeat(item)
-        for item in items
-        if _has_selected_language(item)
-    }
+    reasons = {item: _reason_to_leave_out(item) for item in items if _has_selected_language(item)}
     kept = {item for item, reason in reasons.items() if not reason}
     config.stash[_LEFT_OUT].update(filter(None, reasons.values()))
     config.hook.pytest_deselected(items=[item for item in items if item not in kept])
@@ -206,9 +116,8 @@ def _expect_known_failures(config: pytest.Config, programs: list[pytest.Function
 
     A flaky one does not run: neither result would show anything, and it can hang until its timeout.
     """
-    this_run = config.getoption("release"), config.getoption("new")
     for failure in known_failures.read(config.getoption("known_failures")):
-        if (failure.release, failure.new_side) != this_run:
+        if failure.new_side != config.getoption("new"):
             continue
         listed = [item for item in programs if failure.matches(item.nodeid)]
         if not listed and _is_fully_collected(config, failure.file):

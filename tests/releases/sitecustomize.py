@@ -1,12 +1,15 @@
 """Python imports a copy of this file at the start of each process in a mixed tree.
 
-If the process belongs to the new side, it starts again with the code of the checkout. It keeps
-its id and its open files, so the test that has started it notices nothing.
+A broker starts again with the code of the checkout. It keeps its id and its open files, so the test
+that has started it notices nothing. With the new client, each program of the manual imports the
+packages of the checkout.
 """
 
 import os
 import sys
+from importlib.machinery import ModuleSpec, PathFinder
 
+_CHECKOUT = os.environ.get("COMPAT_CHECKOUT", "")
 _BROKER_MODULES = (
     "broker_node",
     "meta_service",
@@ -15,26 +18,34 @@ _BROKER_MODULES = (
 )
 # These commands of `mq9` run brokers, or open their files.
 _BROKER_COMMANDS = ("server", "broker", "meta", "cluster up", "verify", "repair", "restore")
-# A driver uses the internals of its client, so it always comes from the same release.
-_CLIENT_MODULES = ("sdk.conformance.python_driver",)
+_PACKAGES = ("mq9", "broker_node", "meta_service")
 
 
-def belongs_to_new_side(words: list[str], new_side: str) -> bool:
+class _PackagesOfCheckout:
+    """Unlike a new PYTHONPATH, this finder leaves the program the other files of its release."""
+
+    @staticmethod
+    def find_spec(name: str, *_: object) -> ModuleSpec | None:
+        return PathFinder.find_spec(name, [_CHECKOUT]) if name in _PACKAGES else None
+
+
+def _is_broker(words: list[str]) -> bool:
     """`words` follow the name of the interpreter in the command line."""
     program, arguments = (words[1], words[2:]) if words[0] == "-m" else (words[0], words[1:])
     if program == "mq9.cli" or program.endswith("/mq9"):
         return any(" ".join(arguments[:length]) in _BROKER_COMMANDS for length in (1, 2))
-    is_client = new_side == "client" and program in _CLIENT_MODULES
-    return is_client or program.startswith(_BROKER_MODULES)
+    return program.startswith(_BROKER_MODULES)
 
 
-def _restart_in_checkout() -> None:
-    checkout, words = os.environ.get("COMPAT_CHECKOUT"), sys.orig_argv[1:]
-    if checkout and words and belongs_to_new_side(words, os.environ["COMPAT_NEW_SIDE"]):
+def _choose_code(words: list[str]) -> None:
+    if _is_broker(words):
         # PYTHONSAFEPATH keeps the working directory, the old tree, out of `sys.path`.
-        variables = {"PYTHONPATH": checkout, "PYTHONSAFEPATH": "1"}
+        variables = {"PYTHONPATH": _CHECKOUT, "PYTHONSAFEPATH": "1"}
         os.execve(sys.executable, [sys.executable, *words], os.environ | variables)  # noqa: S606
+    is_test_process = "tests.releases.plugin" in words
+    if os.environ["COMPAT_NEW_SIDE"] == "client" and not is_test_process:
+        sys.meta_path.insert(0, _PackagesOfCheckout)
 
 
-if __name__ == "sitecustomize":
-    _restart_in_checkout()
+if __name__ == "sitecustomize" and _CHECKOUT and sys.orig_argv[1:]:
+    _choose_code(sys.orig_argv[1:])
