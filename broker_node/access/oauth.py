@@ -258,7 +258,8 @@ class TokenVerifier:
         )
         for thumbprint, public in islice(fitting, _TRIED_MAX):
             try:
-                jwt.decode(token, public, [header.alg], _OPTIONS, issuer=self._issuer)
+                key = jwt.Key.load(public, header.alg)
+                jwt.decode(token, key, [header.alg], _OPTIONS, issuer=self._issuer)
             except jwt.InvalidSignatureError, jwt.InvalidKeyError:
                 continue
             except jwt.PyJWTError as failure:  # Its text may contain parts of the token.

@@ -112,7 +112,7 @@ def sign(card: dict[str, Any], private_key: Any, binding: Binding, kid: str = ""
     ]
     for form in forms_to_sign(card):
         protected, _, value = jwt.api_jws.encode(
-            canonical(form), private_key, algorithm, header
+            canonical(form), jwt.Key.load(private_key, algorithm), algorithm, header
         ).split(".")
         signatures.append({"protected": protected, "signature": value})
     signed = {**card, "signatures": signatures}

@@ -76,9 +76,11 @@ def _token(
 ) -> str:
     """A signed token. A claim of None is left out."""
     merged = {name: value for name, value in {**CLAIMS, **claims}.items() if value is not None}
-    return jwt.encode(
-        merged, key or KEYS[algorithm], algorithm, headers={"kid": algorithm, **(header or {})}
-    )
+    return _signed(merged, key or KEYS[algorithm], algorithm, {"kid": algorithm, **(header or {})})
+
+
+def _signed(claims: dict[str, Any], key: Any, algorithm: str, headers: dict[str, Any]) -> str:
+    return jwt.encode(claims, jwt.Key.load(key, algorithm), headers=headers)
 
 
 def _verifier(key_set: Path | str, clock: ManualClock = CLOCK, **options: str) -> TokenVerifier:
@@ -341,9 +343,9 @@ async def test_id_of_a_key_is_a_hint(
     await verifier.refresh()
     header = {"kid": kid[0]} if kid else {}
     for algorithm, key in (*KEYS.items(), ("ES256", second)):
-        assert verifier.verify(jwt.encode(CLAIMS, key, algorithm, headers=header)), algorithm
+        assert verifier.verify(_signed(CLAIMS, key, algorithm, headers=header)), algorithm
     stranger = ec.generate_private_key(ec.SECP256R1())
-    assert verifier.verify(jwt.encode(CLAIMS, stranger, "ES256", headers=header)) is None
+    assert verifier.verify(_signed(CLAIMS, stranger, "ES256", headers=header)) is None
 
 
 async def test_key_decides_about_the_algorithm(tmp_path: Path) -> None:
@@ -357,7 +359,7 @@ async def test_key_decides_about_the_algorithm(tmp_path: Path) -> None:
         return [
             each
             for each in algorithms
-            if verifier.verify(jwt.encode(CLAIMS, KEYS[key], each, headers={"kid": key}))
+            if verifier.verify(_signed(CLAIMS, KEYS[key], each, headers={"kid": key}))
         ]
 
     assert await accepted("RS256") == ["RS256", "PS256"]
@@ -406,7 +408,7 @@ async def test_unsuitable_keys_are_ignored(tmp_path: Path) -> None:
     verifier = _verifier(tmp_path / "keys")
     await verifier.refresh()
     assert verifier.verify(_token())
-    assert verifier.verify(jwt.encode(CLAIMS, b"s" * 32, "HS256", headers={"kid": "HS256"})) is None
+    assert verifier.verify(_signed(CLAIMS, b"s" * 32, "HS256", headers={"kid": "HS256"})) is None
     assert verifier.verify(_token("ES384", curve)) is None
     assert verifier.verify(_token("EdDSA")) is None
     with pytest.warns(jwt.InsecureKeyLengthWarning):

@@ -51,7 +51,7 @@ class Endpoints:
 
     def token(self, **claims: Any) -> str:
         own = {"iss": self.url, "sub": "ana", "exp": ManualClock().real_ms() // 1000 + 60}
-        return jwt.encode(own | claims, KEY, "ES256")
+        return jwt.encode(own | claims, jwt.Key.load(KEY, "ES256"))
 
     def provider(self, **settings: Any) -> Provider:
         """Each call stands for another broker."""

@@ -19,6 +19,7 @@ BEARER = {"httpAuthSecurityScheme": {"scheme": "Bearer"}}
 
 def signed_with(key: Any, algorithm: str, **header: Any) -> dict[str, Any]:
     """CARD as the text of the specification signs it: with its empty list."""
+    key = key and jwt.Key.load(key, algorithm)  # The algorithm `none` has no key.
     protected, _, signature = jwt.api_jws.encode(canonical(CARD), key, algorithm, header).split(".")
     return {
         **CARD,
@@ -28,5 +29,7 @@ def signed_with(key: Any, algorithm: str, **header: Any) -> dict[str, Any]:
 
 def signature_of(form: dict[str, Any]) -> list[dict[str, str]]:
     """The `signatures` of a card, made with KEY over the canonical JSON of `form`."""
-    protected, _, signature = jwt.api_jws.encode(canonical(form), KEY, "ES256").split(".")
+    protected, _, signature = jwt.api_jws.encode(canonical(form), jwt.Key.load(KEY, "ES256")).split(
+        "."
+    )
     return [{"protected": protected, "signature": signature}]

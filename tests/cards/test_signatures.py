@@ -106,7 +106,7 @@ def test_example_of_the_specification_has_its_bytes() -> None:
     )
     first = sign(card, KEY, Binding())["signatures"][0]
     token = f"{first['protected']}.{base64url_encode(expected).decode()}.{first['signature']}"
-    assert jwt.api_jws.decode(token, KEY.public_key(), ["ES256"]) == expected
+    assert jwt.api_jws.decode(token, jwt.Key.load(KEY.public_key(), "ES256")) == expected
 
 
 def test_only_required_and_optional_defaults_stay() -> None:
@@ -218,6 +218,7 @@ def test_did_key_has_the_beginning_that_its_specification_names() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Passing a key that is not a jwt.Key")  # as the SDK does
 @pytest.mark.parametrize("algorithm", NEW_KEYS)
 def test_official_sdk_and_mq9_verify_each_other(algorithm: str) -> None:
     from a2a.server.request_handlers.response_helpers import agent_card_to_dict  # noqa: PLC0415  # these take a second to import

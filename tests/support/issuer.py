@@ -41,4 +41,6 @@ class Issuer:
             "sub": subject,
             "exp": time.time() + valid_s - ACCESS_TOKEN_SKEW_S,
         }
-        return jwt.encode(claims | further, self._key, "ES256", headers={"kid": str(self._keys)})
+        return jwt.encode(
+            claims | further, jwt.Key.load(self._key, "ES256"), headers={"kid": str(self._keys)}
+        )

@@ -41,7 +41,7 @@ LAYERS: Final = {
     # The core of a broker.
     "broker_node.access.rules broker_node.policy": "cryptography phonenumbers re2",
     "broker_node.base broker_node.__init__": "cronsim opentelemetry",
-    "broker_node.storage": "boto3 botocore lmdb sortedcontainers zstandard",
+    "broker_node.storage": "boto3 botocore lmdb sortedcontainers",
     "broker_node.registry": "huggingface_hub numpy tantivy",
     "broker_node.access": "aiohttp anyio jwt numpy",
     "broker_node.pubsub": "",

@@ -16,7 +16,7 @@ TESTED: Final = {
     "langchain-core": "1.9.10",
     "langgraph": "1.3.7",
     "langgraph-prebuilt": "1.2.0",
-    "openai-agents": "0.32.0",
+    "openai-agents": "0.33.1",
     "pydantic-ai-slim": "2.86.0",
 }
 _ALLOW_UNTESTED: Final = "MQ9_UNTESTED_FRAMEWORKS"

@@ -56,6 +56,7 @@ from broker_node.protocols.amqp.routing.model import (
     refused,
     require,
 )
+from broker_node.protocols.amqp.routing.narrow_numbers import is_narrow_form
 from mq9.common.config.bounds import internal_bound
 from mq9.common.config.limits import (
     AMQP_BINDINGS_MAX,
@@ -103,6 +104,13 @@ async def check_queues(
         for address, failure in zip(addresses, failures, strict=False)
         if failure is not None
     }
+
+
+def _is_named(binding: Binding, ask: Ask) -> bool:
+    """Whether a request to unbind has the key and the arguments of this binding."""
+    if binding.key not in ask.keys:
+        return False
+    return binding.arguments == ask.arguments or is_narrow_form(binding.arguments, ask.arguments)
 
 
 def _key_of(binding: Binding) -> bytes:
@@ -354,9 +362,7 @@ class Exchanges:
         own = [each for each in same_address if each.birth == ask.binding.birth]
         removed = own
         if ask.keys:
-            removed = [
-                each for each in own if each.key in ask.keys and each.arguments == ask.arguments
-            ]
+            removed = [each for each in own if _is_named(each, ask)]
         with mailbox.backend.commit.atomic():
             for binding in removed[:_REMOVED_MAX]:
                 self._stage_deletion(mailbox, table, binding)
