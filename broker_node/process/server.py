@@ -416,7 +416,9 @@ class Server:
             "headers": True,
             "max_payload": self.settings.max_payload,
             **{name: value for each in self.extensions for name, value in each.info.items()},
-            "go": "",  # the compiler of nats-server; some clients cannot connect without this field
+            # The compiler of nats-server; some clients cannot connect without this field. The Rust
+            # client reads the level here, because async-nats shows no field that it does not know.
+            "go": f"mq9 level {FEATURE_LEVEL}",
             # a member of a cluster replaces it before it accepts clients
             "cluster": self.server_id,
         }

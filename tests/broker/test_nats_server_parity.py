@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from mq9.common.config.features import FEATURE_LEVEL
 from tests.broker.hosted import HOST, Hosted
 from tests.support.nats_server import NatsServer
 from tests.support.raw import Frame, RawClient
@@ -203,7 +204,7 @@ def test_info_has_the_fields_of_nats_server(hosted: Hosted, nats_server: NatsSer
     for field in ("server_id", "server_name", "version", "host", "port", "client_id"):
         assert type(info[field]) is type(reference[field])
     assert info["jetstream"] is True
-    assert not info["go"], "only nats-server names its compiler"
+    assert info["go"] == f"mq9 level {FEATURE_LEVEL}", "the Rust client reads this"
     assert tuple(map(int, info["version"].split("."))) >= (2, 10, 0)
     assert not info.keys() & {
         "auth_required",

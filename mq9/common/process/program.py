@@ -207,8 +207,9 @@ def _port_user(host: str, port: int) -> str:
         info = (
             json.loads(greeting.removeprefix(b"INFO ")) if greeting.startswith(b"INFO ") else None
         )
-        # only nats-server names its compiler
-        version = info["version"] if isinstance(info, dict) and info.get("go") else ""
+        # only nats-server names its compiler, as in "go1.25"
+        is_nats_server = isinstance(info, dict) and str(info.get("go")).startswith("go")
+        version = info["version"] if info and is_nats_server else ""
     except OSError, ValueError, KeyError:
         return "another program"
     return (
