@@ -17,7 +17,7 @@ that still wait for their lookup run in their order, because later ones would ov
 
 from collections.abc import Callable
 
-from broker_node.access.rules.principal import NO_ACCOUNT, Principal
+from broker_node.access.rules.principal import Principal
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.commands.names import resolve
 from broker_node.commands.request import Request, Scope, address_in
@@ -132,7 +132,7 @@ def find_reservation(
 
 def _create(partition: Partition, address: bytes, owner: MailboxOwner) -> None:
     """Create an implicit mailbox. If its commit fails, the command that runs next reports it."""
-    account = Principal(owner.account) if partition.has_accounts() else NO_ACCOUNT
+    account = Principal(owner.account)
     partition.mailboxes.create(
         address, partition.mailboxes.definition_for(address, owner), ignore_result, account
     )

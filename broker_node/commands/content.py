@@ -35,7 +35,6 @@ from broker_node.mailbox.writing.screening import (
 from broker_node.policy.checks import Action, Check, Checks, Finding, is_sealed_value, violation
 from broker_node.policy.marks import tags_for
 from broker_node.storage.object_rows import ObjectLink
-from mq9.common.config.features import TASK_LABELS
 from mq9.common.config.limits import (
     PAYLOAD_BYTES_HARD_MAX,
     POLICY_SEARCH_BYTES_MAX,
@@ -255,8 +254,7 @@ class TaskScreening:
                 self._add(self.check.find_in_verdict(verdicts[question], place))
         record(self._request, self._in_replaced_reasons)
         record(self._request, self._tagged)
-        can_store_tags = self._request.partition.feature_level >= TASK_LABELS
-        return tags_for(self._tagged) if can_store_tags else ()
+        return tags_for(self._tagged)
 
     def _add(self, findings: Iterable[Finding]) -> None:
         """Keep the findings that only tag, and raise POLICY_VIOLATION for any others."""
@@ -285,7 +283,7 @@ def _starts_of_pieces(length: int, size: int) -> range:
 
 def mark_task(request: Request, mailbox: Mailbox, task_id: bytes, tags: Sequence[bytes]) -> None:
     """Give a task the tags of the content policy, with the next commit."""
-    if not tags or request.partition.feature_level < TASK_LABELS:
+    if not tags:
         return
     store = request.partition.tasks.store
     task = store.find(mailbox, task_id)

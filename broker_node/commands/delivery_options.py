@@ -8,7 +8,6 @@ from broker_node.commands.request import Request
 from broker_node.mailbox.model import Definition
 from broker_node.mailbox.operations.dead_letters import needs_of
 from mq9.common.config import limits
-from mq9.common.config.features import ATTEMPT_LIMITS, FAIR_KEYS, TASK_LABELS
 from mq9.errors import error
 from mq9.protocol.address import check_address, public_address
 from mq9.protocol.duration import milliseconds
@@ -67,7 +66,7 @@ def with_options(
 
 
 def _check(request: Request, body: DeliveryOptions) -> None:
-    """Raise an error if an option is out of range, or needs a higher feature level."""
+    """Raise an error if an option is out of range."""
     for name, (low, high, unit) in _RANGES.items():
         value = getattr(body, name)
         if value and not low <= value <= high:
@@ -83,9 +82,3 @@ def _check(request: Request, body: DeliveryOptions) -> None:
             f"of 0 to {limits.DELAY_S_MAX} seconds"
         )
         raise error("INVALID_REQUEST", reason=reason)
-    if body.key_limit or body.rate_limit or body.overtake_limit:
-        request.partition.check_level(FAIR_KEYS, "key_limit, rate_limit and overtake_limit")
-    if body.hold_key:
-        request.partition.check_level(TASK_LABELS, "mailboxes with hold_key")
-    if body.attempt_timeout:
-        request.partition.check_level(ATTEMPT_LIMITS, "time limits of attempts")

@@ -47,7 +47,7 @@ class FeedFetch(msgspec.Struct, omit_defaults=True):
     room: int = 0
     mailbox_id: int = 0  # A later mailbox with the same address counts as missing.
     # A random key, which stays the same when a failed request is repeated. The next leader then
-    # ends the lease whose reply was lost; see repeated_fetches.py. Earlier releases ignore it.
+    # ends the lease whose reply was lost; see repeated_fetches.py.
     request: bytes = b""
 
 

@@ -32,8 +32,7 @@ from broker_node.commands.visibility import AGENTS, visibility_of
 from broker_node.mailbox.model import HIDDEN_PREFIX
 from broker_node.mailbox.writing.admission import check_item, check_send, needs_grants, priority_in
 from broker_node.pubsub.client import Client
-from broker_node.registry.requests import RESTRICTED, parse_agent
-from mq9.common.config.features import RESTRICTED_FIELDS, ROUTING
+from broker_node.registry.requests import parse_agent
 from mq9.errors import RETRY_AFTER, Forbidden, Mq9Error, error
 from mq9.protocol.address import public_address, split_token
 from mq9.protocol.agent_names import hashed_address
@@ -109,12 +108,6 @@ def _check_sends(request: Request, access: ClientAccess) -> None:
                 headers_block(item.headers),
                 payload_bytes(item),
             )
-        elif request.broker.feature_level < ROUTING:
-            raise error(
-                "UNAVAILABLE",
-                reason="subtasks and `sends` for a capability "
-                "need the newest release on all brokers",
-            )
 
 
 def authorize_message(request: Request, address: bytes) -> None:
@@ -182,7 +175,6 @@ def _check_object(request: Request, access: ClientAccess, needed: Permission) ->
     if not is_owner:
         request.owner_hash = None  # The grant replaces the owner token.
     if command.scope is Scope.AGENT:
-        _check_restricted_fields(request)
         request.owner_hash = None if _manages_mailbox(request, access) else b""
     if _is_final(decision) and _is_reusable(command):
         access.remember(
@@ -254,14 +246,6 @@ def _check_create(request: Request, access: ClientAccess) -> None:
     if body.name and body.agent and _is_own_address(access, where.decode(), body.agent):
         return
     raise access.forbidden(Permission.MANAGE, where)
-
-
-def _check_restricted_fields(request: Request) -> None:
-    """Keep restricted fields away from an older leader, which would show them to everybody."""
-    if request.broker.feature_level >= RESTRICTED_FIELDS:
-        return
-    if RESTRICTED in parse_agent(request.payload, name_only=True).fields:
-        raise error("UNAVAILABLE", reason=f"{RESTRICTED} needs an upgrade of all brokers")
 
 
 def _manages_mailbox(request: Request, access: ClientAccess) -> bool:

@@ -29,7 +29,6 @@ from broker_node.mailbox.writing.transfers import ObjectInquiry, ObjectReply
 from broker_node.policy.checks import is_sealed_message, is_sealed_value
 from broker_node.policy.references import references_in
 from broker_node.storage.object_rows import ObjectLink, object_digest
-from mq9.common.config.features import OBJECTS, SNAPSHOT_OBJECTS, SUBTASKS
 from mq9.common.config.limits import OBJECT_PARTS_MAX, TASK_FILES_MAX, TASK_SNAPSHOT_BYTES_MAX
 from mq9.common.files.json_depth import shallow
 from mq9.errors import Mq9Error, error
@@ -72,8 +71,8 @@ class Named(NamedTuple):
     parts: int
 
 
-def parse_named(request: Request, value: bytes) -> Named:
-    """Parse the value of mq9-object. Raises INVALID_HEADER or UNAVAILABLE."""
+def parse_named(value: bytes) -> Named:
+    """Parse the value of mq9-object. Raises INVALID_HEADER."""
     found = _ID_AND_COUNT.fullmatch(value)
     if found is None or not 0 < int(found[2]) <= OBJECT_PARTS_MAX:
         reason = (
@@ -81,7 +80,6 @@ def parse_named(request: Request, value: bytes) -> Named:
             f"and the number of parts (1 to {OBJECT_PARTS_MAX})"
         )
         raise error("INVALID_HEADER", name="mq9-object", reason=reason)
-    request.partition.check_level(OBJECTS, "objects")
     return Named(found[1], int(found[2]))
 
 
@@ -149,7 +147,7 @@ def _attach(request: Request, named: Named, found: ObjectReply, offer: Offer) ->
 def attach_upload(request: Request, offer: Offer) -> bool:
     """Give a prepared SEND its object. Returns False for a duplicate. Raises an Mq9Error."""
     mailbox, options = offer.source, offer.options
-    named, partition = parse_named(request, options.reference), request.partition
+    named, partition = parse_named(options.reference), request.partition
     if options.task_group:
         member = partition.tasks.groups.find_member(mailbox, options.task_group, options.task_index)
         if member is not None:
@@ -199,7 +197,6 @@ def link_of_snapshot(
     named = _named_for_task(request, mailbox, task)
     if named is None:
         return None
-    request.partition.check_level(SNAPSHOT_OBJECTS, "snapshots that are larger than a request")
     link = request.partition.mailboxes.large_objects.find_upload(
         mailbox, object_digest(mailbox.address, named.id), named.parts
     )
@@ -214,7 +211,7 @@ def _named_for_task(request: Request, mailbox: Mailbox, task: bytes) -> Named | 
     value = object_in(request.header) if request.header else b""
     if not value:
         return None
-    named = parse_named(request, value)
+    named = parse_named(value)
     return None if _changes_nothing(request, mailbox, task) else named
 
 
@@ -235,7 +232,7 @@ def find_object(
     The object is an upload in the mailbox that gets the message. For a capability, the upload is in
     the mailbox of the request. A worker can also pass on the object of the `acknowledged` message.
     """
-    named, mailbox = parse_named(request, offer.options.reference), offer.source
+    named, mailbox = parse_named(offer.options.reference), offer.source
     inquiry = _inquiry(request, offer.address, named, offer.options.idempotency_id)
     if offer.is_upload_in_source:
         inquiry = msgspec.structs.replace(
@@ -283,7 +280,6 @@ def find_result_files(
         return
     if not result:
         raise error("INVALID_HEADER", name="mq9-files", reason="the request has no result")
-    request.partition.check_level(SUBTASKS, "results with mq9-files")
     _find_files(request, mailbox, _parse_files(request, value), [], then)
 
 

@@ -13,7 +13,6 @@ from broker_node.registry.pulses import Renewal
 from broker_node.registry.requests import AgentBody, parse_agent
 from broker_node.registry.roster import label_in
 from mq9.access.tenants import NO_TENANT, Names, first_word
-from mq9.common.config.features import DECLARATIONS, REROUTING, TENANT_ADDRESSES
 from mq9.common.config.limits import AGENT_LEASE_CHARS_MAX, AGENT_LEASE_CHARS_MIN
 from mq9.errors import Mq9Error, error
 from mq9.protocol.agent_names import LEASE_HEADER, TEMPORARY_HEADER
@@ -28,7 +27,7 @@ def names_of(request: Request) -> Names:
 
     The tenant is taken from the name, so a client that writes the header cannot choose another.
     """
-    if request.broker.feature_level < TENANT_ADDRESSES or not value(request.header, PREFIXED):
+    if not value(request.header, PREFIXED):
         return NO_TENANT
     name = parse_agent(request.payload, name_only=True).name
     names = request.broker.access.names_of(first_word(name))
@@ -55,8 +54,7 @@ def tie_to_connection(request: Request, key: bytes) -> str:
     connection = f"{broker.run_id} {request.client.id}"
 
     def on_lost() -> None:
-        # An older leader would take the message for a heartbeat.
-        if broker.feature_level >= REROUTING and not broker.is_closed:
+        if not broker.is_closed:
             with suppress(Mq9Error):  # Then the missing heartbeats show the end.
                 closed = Renewal(key, connection=connection, is_closed=True)
                 broker.cluster.keep_alive(closed, account, ignore_result)
@@ -87,13 +85,12 @@ def record_if_named(request: Request) -> None:
 
 
 def is_temporary(request: Request) -> bool:
-    """Return whether a REGISTER is for a temporary agent. Raises INVALID_HEADER or UNAVAILABLE."""
+    """Return whether a REGISTER is for a temporary agent. Raises INVALID_HEADER."""
     given = value(request.header, TEMPORARY_HEADER)
     if given in (b"", b"0"):
         return False
     if given != b"1":
         raise error("INVALID_HEADER", name=TEMPORARY_HEADER, reason="neither 1 nor 0")
-    request.partition.check_level(DECLARATIONS, "temporary agents")
     return True
 
 

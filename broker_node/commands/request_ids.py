@@ -9,7 +9,6 @@ from functools import partial
 from broker_node.commands.request import Request, id_owner
 from broker_node.commands.request_slots import slot_hash_for
 from broker_node.mailbox.recorded_replies import new_execution
-from mq9.common.config.features import RECORDED_REPLIES
 from mq9.common.config.limits import FORWARD_RETRY_S, FORWARD_WAIT_S
 from mq9.errors import error
 from mq9.protocol.headers import with_lines, without
@@ -18,8 +17,6 @@ from mq9.protocol.request_ids import REQUEST_ID, new_request_id
 
 def identify(request: Request) -> None:
     """Make a change safe for the brokers to repeat: give it an id if its client has not."""
-    if request.broker.feature_level < RECORDED_REPLIES:
-        return
     if not request.given_id():
         line = f"{REQUEST_ID}: {new_request_id()}\r\n".encode()
         request.header = with_lines(without(request.header, REQUEST_ID), line)
@@ -29,7 +26,7 @@ def identify(request: Request) -> None:
 def run_once(request: Request) -> None:
     """Run the handler of a change, or reply as its earlier run has."""
     partition, command, given_id = request.partition, request.command, request.given_id()
-    if not given_id or partition.feature_level < RECORDED_REPLIES:
+    if not given_id:
         command.handler(request)
         return
 

@@ -7,7 +7,6 @@ from broker_node.base.subjects import FROM_PEER
 from broker_node.commands.request import Request, id_in, id_owner
 from broker_node.mailbox.tasks.labels import identity_of, tasks_of_all_users
 from broker_node.storage.layout import has_owner
-from mq9.common.config.features import TASK_LABELS
 from mq9.errors import error
 from mq9.protocol.options import is_task_id
 
@@ -45,8 +44,7 @@ def _find_id(request: Request) -> bytes:
     msg_id = unquote_to_bytes(name).strip()
     # All users of another cluster are one user here, so they could guess each other's msg_ids.
     is_from_peer = request.subject.startswith(FROM_PEER)
-    may_search = partition.feature_level >= TASK_LABELS and not is_from_peer
-    if may_search and not has_owner(msg_id):
+    if not is_from_peer and not has_owner(msg_id):
         task = _by_msg_id(request, msg_id)
         if task:
             return task

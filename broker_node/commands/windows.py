@@ -20,7 +20,6 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.state.fetch_request import Credit, FetchParams, Window
 from broker_node.partitions.partition import Partition
 from broker_node.pubsub.client import Client
-from mq9.common.config.features import OPEN_WINDOWS, WINDOWS
 from mq9.errors import Mq9Error, error
 from mq9.protocol.message import Fetched, shifted
 from mq9.protocol.replies import OK
@@ -32,15 +31,6 @@ END: Final = b"NATS/1.0 204\r\nmq9-count: 0\r\n\r\n"
 # window adds to a link, and to the buffer of a client.
 _REPEAT: Final = b"NATS/1.0 204\r\nmq9-count: 1\r\n\r\n"
 CREDIT_BYTES: Final = 256 * 1024
-
-
-def check_windows(feature_level: int) -> None:
-    """Raise INVALID_REQUEST if a broker of the cluster does not know windows yet."""
-    if feature_level < WINDOWS:
-        raise error(
-            "INVALID_REQUEST",
-            reason="`window` needs the newest release on all brokers; use FETCH without it",
-        )
 
 
 def open_window(
@@ -64,9 +54,7 @@ def open_window(
     deliveries = _WindowSender(request, mailbox, params.group)
     credit = None
     if request.is_remote:
-        # Below this level, the first lease uses up the credit, so the FETCH is repeated for each.
-        credit_bytes = CREDIT_BYTES if partition.feature_level >= OPEN_WINDOWS else 1
-        credit = Credit(credit_bytes, partial(request.respond, b"", _REPEAT))
+        credit = Credit(CREDIT_BYTES, partial(request.respond, b"", _REPEAT))
     window = Window(
         request.reply_to,
         size,

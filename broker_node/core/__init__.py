@@ -30,7 +30,6 @@ from broker_node.access.stops import Activity
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.coroutines import ExpectedError, Runner, gather, spawn, wait
 from broker_node.base.cron import Cron, parse_cron, parse_zone
-from broker_node.base.cron_calendar import is_extended
 from broker_node.base.dialect import Dialect
 from broker_node.base.holdings import holds
 from broker_node.base.line import Line
@@ -389,7 +388,6 @@ __all__ = [  # noqa: RUF022  # by topic
     "TimerHeap",
     "gather",
     "ignore_result",
-    "is_extended",
     "parse_cron",
     "parse_zone",
     "spawn",

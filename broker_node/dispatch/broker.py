@@ -102,7 +102,6 @@ from broker_node.storage.timekeeper import open_timekeeper
 from broker_node.v1.directory import PublicDirectory
 from mq9.common.base.clock import Clock
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import AGENT_INSTANCES, AGENT_LEASES, HELD_NAMES, SUCCESSORS
 from mq9.common.config.limits import (
     HEADERS_BYTES_MAX,
     INTAKE_MESSAGE_BYTES,
@@ -321,10 +320,6 @@ class Broker:
             space=self.accounts,
             signer_of=access.signer_of,
             verify=access.trust.verify_again,
-            may_hold_names=lambda: self.feature_level >= HELD_NAMES,
-            may_track_instances=lambda: self.feature_level >= AGENT_INSTANCES,
-            may_keep_pulses=lambda: self.feature_level >= AGENT_LEASES,
-            may_keep_expired=lambda: self.feature_level >= SUCCESSORS,
             rights=Rights(lambda: access.policy, manages_until_ms),
             has_users=lambda: access.policy is not None and bool(access.policy.identities),
         )

@@ -18,7 +18,6 @@ from broker_node.storage import backup_space
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store, StoreStat
 from broker_node.storage.lmdb_store import LmdbStore
-from mq9.common.config.features import SHARED_AUDIT
 
 log = logging.getLogger("mq9.broker")
 
@@ -85,18 +84,16 @@ class Housekeeping:
     def _share_audit_budget(self) -> None:
         """Update the sizes of the audit logs, from which each partition derives its limit."""
         budget, now_s = self._disk.audit, self._clock.monotonic_s()
-        partitions = self._partitions()
         sizes = {
             slot: slot_log.size_bytes
-            for partition in partitions
+            for partition in self._partitions()
             if partition.audit is not None
             for slot, slot_log in partition.audit.logs.items()
         }
         if not (sizes or budget.report):
             return  # This broker has no audit log, and no report to withdraw.
         budget.update(sizes, (peer.audit_bytes for peer in self._disk.peers.values()))
-        if all(partition.feature_level >= SHARED_AUDIT for partition in partitions):
-            budget.publish(sizes, now_s)
+        budget.publish(sizes, now_s)
 
     def _keep_free_space(self, stat: StoreStat) -> None:
         """Update how much history must go (mailbox/disk_space.py), and continue deleting it."""

@@ -6,7 +6,6 @@ from broker_node.access.referees import Referee, RefereeLink, Role
 from broker_node.commands.request import Broker
 from broker_node.commands.routing.imported_cards import fit_among_served
 from broker_node.registry.fit.query import FitQuery, OnFit
-from mq9.common.config.features import JUDGE
 from mq9.protocol.agent_names import clean_name
 
 
@@ -29,6 +28,6 @@ class BrokerJudgeLink:
 
         A judge that belongs to a tenant must not see the requests and cards of other tenants.
         """
-        if not self.name or self._broker.feature_level < JUDGE:
+        if not self.name:
             return False
         return self._broker.access.tenant_at(self.name) in ("", tenant)

@@ -45,7 +45,6 @@ from broker_node.storage.layout import (
 )
 from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.base.clock import shown_ms, stored_ms
-from mq9.common.config.features import AUDIT, SHARED_AUDIT
 from mq9.common.config.limits import AUDIT_EVENTS_PER_ROW, AUDIT_WAIT_MS, GENERATED_ADDRESS_CHARS
 from mq9.errors import Mq9Error, StorageError
 from mq9.nats.frames import Sent
@@ -153,7 +152,6 @@ class AuditLog:
         self.is_closed = False
         self._backend = backend
         self._clock = host.clock
-        self._owner = host.owner
         self._counters = host.counters
         self._slots = 1 if backend.shard is None else slots
         self._budget = host.disk.audit
@@ -337,11 +335,6 @@ class AuditLog:
         due, self._due = self._due, {}
         for log in due:
             events = self._events.pop(log)
-            if self._owner.feature_level < AUDIT:
-                continue  # An older replica does not know the table.
-            if self._owner.feature_level < SHARED_AUDIT:
-                for event in events:
-                    event.task_digest = b""
             self._counters.audit_events += len(events)
             for start in range(0, len(events), AUDIT_EVENTS_PER_ROW):
                 key, value = log.new_row(events[start : start + AUDIT_EVENTS_PER_ROW])

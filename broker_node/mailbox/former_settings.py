@@ -26,7 +26,6 @@ from broker_node.registry.clients import MailboxOwner
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, StepRow, name_in_pin_key, pin_key, slot_of
 from broker_node.storage.records import verified_payload, with_checksum
-from mq9.common.config.features import REROUTING
 
 if TYPE_CHECKING:
     from broker_node.mailbox.mailboxes import Mailboxes
@@ -61,7 +60,7 @@ def keep_settings(mailboxes: Mailboxes, mailbox: Mailbox) -> None:
     """Store the settings of a mailbox that is removed with the open batch."""
     definition, key = mailbox.definition, _key(mailboxes, mailbox.address)
     is_of_protocol = definition.stream or definition.attached or definition.is_hidden
-    if is_of_protocol or mailboxes.owner.feature_level < REROUTING:
+    if is_of_protocol:
         return
     settings, now_ms = with_settings(_DEFAULTS, definition), mailboxes.clock.wall_ms()
     if settings != _DEFAULTS:

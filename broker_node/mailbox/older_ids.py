@@ -1,8 +1,7 @@
 """Finds idempotency ids in the rows of earlier releases, and tells whether any lack an owner.
 
 Until feature level 3, the table DEDUP contained the ids of each mailbox: one in each row, or
-several that differ only in their last character. While a cluster contains such brokers, each new id
-gets a DEDUP row of its own, which all releases can read.
+several that differ only in their last character.
 
 Ids end after at most a day, so both kinds soon disappear, and then must cost a SEND nothing. The
 backend therefore has a time for each kind (`older_ids_ms`, `ownerless_ids_ms`). Until that time,
@@ -11,14 +10,12 @@ there are none. With 0, the store is not searched again.
 """
 
 import struct
-from collections.abc import Iterable
 from typing import Final
 
 from broker_node.mailbox.model import Mailbox, StorageBackend
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import (
     OF_SHARD,
-    ExpiryKind,
     dedup_key,
     ids_scope,
     is_shared_ids,
@@ -27,7 +24,7 @@ from broker_node.storage.layout import (
     shared_ids_key,
     without_owner,
 )
-from broker_node.storage.records import verified_payload, with_checksum
+from broker_node.storage.records import verified_payload
 from mq9.common.base.clock import Clock
 
 _ENTRY: Final = struct.Struct(">BqQ")  # the last character of the id, msg_id, until_ms
@@ -46,7 +43,7 @@ def _ownerless_ranges(backend: StorageBackend) -> list[tuple[bytes, bytes]]:
 
 
 class OlderIds:
-    """Reads and writes the DEDUP table, and tracks whether older ids still exist."""
+    """Reads the DEDUP table, and tracks whether older ids still exist."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -94,17 +91,6 @@ class OlderIds:
                 if until_ms > now_ms:
                     return msg_id, False
         return None
-
-    def write(
-        self, backend: StorageBackend, start: bytes, entries: Iterable[tuple[int, int, int, int]]
-    ) -> None:
-        """Stage ids for brokers of earlier releases. An entry is as in `idempotency.ENTRY`."""
-        backend.older_ids_ms = self._clock.wall_ms() + _SEARCH_STEP_MS
-        batch = backend.commit.batch
-        for end, msg_id, until_ms, mailbox in entries:
-            row_key = dedup_key(mailbox, start + bytes((end,)))
-            batch.put(Table.DEDUP, row_key, with_checksum(row_key, _SINGLE.pack(msg_id, until_ms)))
-            backend.put_expiry(until_ms, ExpiryKind.DEDUP, row_key)
 
     def expire(self, backend: StorageBackend, row_key: bytes) -> None:
         """Delete a row if all its entries have ended."""

@@ -41,8 +41,7 @@ def count_unused(
 ) -> None:
     """Add these amounts to the row of an account. Call this in an atomic block.
 
-    `account` is None for data that is not counted, because an earlier release has stored it or
-    could still change it.
+    `account` is None for data that is not counted, because an earlier release has stored it.
     """
     if account is None or mailbox.is_removed:
         return

@@ -86,10 +86,10 @@ class ClusterPages:
             for each in (pages.summary(self.server), *self._others.values())
             if each is not None
         ]
-        brokers = {each["server_id"]: each for each in replies if each}
+        brokers = {each["server_id"]: each for each in replies}
         if self.server.node is not None:
             served = {slot for each in brokers.values() for slot in each["slots"]}
-            unserved = set(range(self.server.node.slots)) - served if all(replies) else set()
+            unserved = set(range(self.server.node.slots)) - served
             self._slots_unserved, self._unserved = len(unserved & self._unserved), unserved
         self._history.add(
             self._now_s(), brokers, {"ready": sum(each["ready"] for each in brokers.values())}

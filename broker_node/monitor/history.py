@@ -11,8 +11,7 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-# Counters of a broker; a point has their mean change per second. Earlier releases do not report
-# those of tasks.
+# Counters of a broker; a point has their mean change per second.
 RATES: Final = ("sent", "delivered", "acknowledged", "tasks_completed", "tasks_failed")
 LEVELS: Final = ("ready",)  # a point has the largest value
 POINTS: Final = 120  # of each span
@@ -50,7 +49,7 @@ class History:
             return
         rates = tuple(
             sum(
-                (now.get(name, 0) - before.get(name, 0)) / (now["uptime_s"] - before["uptime_s"])
+                (now[name] - before[name]) / (now["uptime_s"] - before["uptime_s"])
                 for before, now in pairs
             )
             for name in RATES

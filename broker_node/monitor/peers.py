@@ -14,7 +14,6 @@ from broker_node.base.coroutines import wait
 from broker_node.commands.forwardable import InternalRequest
 from broker_node.monitor.pages import Page, Query, Server, completed
 from meta_service.api.v1 import meta_pb2 as meta
-from mq9.common.config.features import MONITOR_PAGES
 from mq9.common.config.limits import MONITOR_CONNECTIONS_MAX
 from mq9.errors import Mq9Error, error
 
@@ -42,7 +41,7 @@ class PeerPages:
     async def read(self, path: str, query: Query, wait_s: float) -> dict[str, Page | None]:
         """The page of each other broker, by name.
 
-        None: the broker does not reply. Empty: its release does not have the page.
+        None: the broker does not reply.
         """
         node = self._node
         if node is None:
@@ -63,8 +62,6 @@ class PeerPages:
         assert self._node is not None
         if broker.state == meta.FENCED:
             return None
-        if broker.feature_level < MONITOR_PAGES:
-            return {}
         forwarder = self._node.router.forwarder
 
         def ask(done: Callable[[Page | None], None]) -> None:

@@ -74,7 +74,6 @@ from broker_node.storage.layout import slot_of
 from broker_node.storage.object_rows import ObjectLink
 from broker_node.v1.push_dispatcher import Position, PushDispatcher, PushSubscription
 from broker_node.v1.wire import new_push_subscription
-from mq9.common.config.features import ACCOUNTS, ARCHIVE, FORWARDED_RUNS, OWNER_TOKENS, TASKS
 from mq9.common.config.limits import PUSH_RETRY_S, SLOTS
 from mq9.errors import Mq9Error, NotLoaded, StorageError, error
 from mq9.protocol.message import Fetched, StoredMessage
@@ -402,10 +401,6 @@ class Partition:
         if self.has_moved():
             raise error("UNAVAILABLE", reason="the mailbox is moving to another broker")
 
-    def has_owner_tokens(self) -> bool:
-        """Return whether all brokers know owner tokens, so that no broker would ignore them."""
-        return self._owner.feature_level >= OWNER_TOKENS
-
     def prepare_reshape(self) -> bool:
         """Move all rows into their own slots, and return whether that is complete.
 
@@ -469,10 +464,6 @@ class Partition:
         self._fence += 1
         return self._fence
 
-    def check_tasks(self) -> None:
-        """Raise UNAVAILABLE if a broker does not know fencing tokens, tasks and sessions yet."""
-        self.check_level(TASKS, "tasks, sessions and fencing tokens")
-
     def check_level(self, level: int, what: str) -> None:
         """Raise UNAVAILABLE if a broker lacks this level. `what` names the feature, as a plural."""
         if self._owner.feature_level < level:
@@ -482,18 +473,6 @@ class Partition:
     def feature_level(self) -> int:
         """The feature level of the cluster, or of the single server."""
         return self._owner.feature_level
-
-    def has_archive(self) -> bool:
-        """Return whether all brokers can read archived messages."""
-        return self._owner.feature_level >= ARCHIVE
-
-    def has_forwarded_bursts(self) -> bool:
-        """Return whether all brokers can read several messages in one row of another broker."""
-        return self._owner.feature_level >= FORWARDED_RUNS
-
-    def has_accounts(self) -> bool:
-        """Return whether all brokers count the mailboxes of each account."""
-        return self._owner.feature_level >= ACCOUNTS
 
     # --- Clients ----------------------------------------------------------------------------------
 

@@ -498,12 +498,6 @@ class Checks:
         """Whether a line turns off a kind or the guard."""
         return any(line.allowed for line in self._checks.values())
 
-    @property
-    def has_phone_or_ssn(self) -> bool:
-        """Whether a line needs one of these built-in kinds."""
-        built_in = _REPLACEABLE_KINDS - self._patterns.keys()
-        return any(not built_in.isdisjoint(check.actions) for check in self._checks.values())
-
     def lines_for(self, addresses: Iterable[bytes], grantees: set[str]) -> Iterator[Check]:
         """The lines that apply to a message that a user sends to these mailboxes.
 

@@ -134,10 +134,6 @@ class RegistryThreads:
         return self.engine is not None and self.loads.is_complete
 
     @property
-    def has_default_model(self) -> bool:
-        return self._settings.embedding == "minilm"
-
-    @property
     def service_status(self) -> ModelStatus | None:
         """The status of the embedding service, if one is in use."""
         return None if self._embedder is None else self._embedder.service_status

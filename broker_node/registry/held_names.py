@@ -64,11 +64,8 @@ class HeldNames:
     In all methods, `key` is the key of the agent.
     """
 
-    def __init__(
-        self, limit: int, may_store: Callable[[], bool], has_users: Callable[[], bool]
-    ) -> None:
-        """`RegistryHost` describes both functions, the first as `may_hold_names`."""
-        self._may_store = may_store
+    def __init__(self, limit: int, has_users: Callable[[], bool]) -> None:
+        """`RegistryHost` describes `has_users`."""
         self._has_users = has_users
         self._shares = Shares(limit)
         # by the beginning of the key of the agent, and by this key
@@ -109,7 +106,7 @@ class HeldNames:
 
     def stage(self, batch: Batch, key: bytes, hold: Hold) -> None:
         """Hold a name, unless its account has its share of them."""
-        if self._may_store() and self._shares.has_capacity(hold.account):
+        if self._shares.has_capacity(hold.account):
             batch.put(Table.AGENT, hold_key(key), pack(hold_key(key), hold))
             self.add(key, hold, hold.since_ms)
 

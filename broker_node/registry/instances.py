@@ -91,7 +91,6 @@ class Instances:
         *,
         pauses: Pauses,
         default_heartbeat_s: int,
-        may_store: Callable[[], bool],
         current: Callable[[str], Registration | None],
     ) -> None:
         """`current` returns the newest accepted registration of a name."""
@@ -100,12 +99,11 @@ class Instances:
         self._store = store
         self._pauses = pauses
         self._heartbeat_s = default_heartbeat_s
-        self._may_store = may_store
         self._current = current
 
     def summary(self, body: AgentBody) -> dict[str, Any]:
         """Return the fields about instances in the reply to this REGISTER."""
-        if not (label_in(body.fields, "instance") and self._may_store()):
+        if not label_in(body.fields, "instance"):
             return {}
         agent = self._table.by_name.get(body.name)
         if agent is None or agent.roster is None:
@@ -137,7 +135,7 @@ class Instances:
             return True
         roster = agent.roster
         if roster is None:
-            if change.sole_id in ("", instance_id) or not self._may_store():
+            if change.sole_id in ("", instance_id):
                 return True
             roster = self._create_roster(change, current)
         instance = self._admit(change, roster, instance_id)
@@ -158,7 +156,7 @@ class Instances:
         roster, instance_id = change.agent.roster, label_in(body.fields, "instance")
         if roster is None:
             is_another = bool(instance_id) and change.sole_id not in ("", UNNAMED, instance_id)
-            if not (is_another and self._may_store()):
+            if not is_another:
                 return None
             current = self._current(change.agent.name)
             if current is None:
@@ -201,7 +199,7 @@ class Instances:
         False means that the whole agent ends. Raises AGENT_NOT_FOUND for an unknown instance.
         """
         roster, instance_id = change.agent.roster, label_in(body.fields, "instance")
-        if body.fields.get("release") is True or not self._may_store():
+        if body.fields.get("release") is True:
             return False
         known = [change.sole_id or instance_id] if roster is None else roster.by_id
         if instance_id and instance_id not in known:
@@ -230,7 +228,7 @@ class Instances:
         is_program = has_instance_id and (is_older_client or "instance" in body.fields)
         is_active = self._table.registered(agent.name) is agent
         has_capacity = is_active and self._table.stopped.has_capacity(agent.account)
-        if not (is_program and has_capacity and current.ttl_s and self._may_store()):
+        if not (is_program and has_capacity and current.ttl_s):
             return False
         self._dissolve(change)
         self._table.stop(agent, change.now_ms)

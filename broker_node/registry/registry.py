@@ -177,14 +177,9 @@ class RegistryHost(NamedTuple):
     signer_of: Callable[[Proofs], str] = lambda _keys: ""
     # Verifies the signatures of a registration again, with the keys that the broker has now.
     verify: Callable[[Registration], Proofs] = lambda registration: registration.signing_keys
-    may_hold_names: Callable[[], bool] = lambda: True  # False while the cluster has older brokers
     # With users, an agent without an owner token belongs to the user that registered it.
     has_users: Callable[[], bool] = lambda: False
     make_embedder: MakeEmbedder | None = None  # replaces the embedding model of the settings
-    # These return False while the cluster has brokers that do not know these rows.
-    may_track_instances: Callable[[], bool] = lambda: True
-    may_keep_pulses: Callable[[], bool] = lambda: True
-    may_keep_expired: Callable[[], bool] = lambda: True
     rights: Rights = Rights()
 
 
@@ -210,7 +205,7 @@ class Registry:
     ) -> None:
         on_size = ignore_result if host.space is None else host.space.add_bytes
         self.table = AgentTable(settings.max_agents, on_size, host.signer_of)
-        self.held = HeldNames(settings.max_agents, host.may_hold_names, host.has_users)
+        self.held = HeldNames(settings.max_agents, host.has_users)
         self.exclusions = Exclusions(settings.max_agents)
         self.changes = ChangeLog()  # of the agents of all brokers
         self.pauses = Pauses(clock.wall_ms())
@@ -219,7 +214,6 @@ class Registry:
             store,
             pauses=self.pauses,
             default_heartbeat_s=settings.agent_heartbeat_s,
-            may_store=host.may_track_instances,
             current=self._newest_registration,
         )
         self.liveness = Liveness(
@@ -232,8 +226,6 @@ class Registry:
         )
         self.table.on_removed = self.liveness.forget
         self.table.on_due = self._discount_pause
-        self._may_keep_pulses = host.may_keep_pulses
-        self._may_keep_expired = host.may_keep_expired
         self._space = host.space
         self.background = RegistryThreads(
             store, settings, clock, call_soon_threadsafe, self._store_vectors, host.make_embedder
@@ -435,7 +427,7 @@ class Registry:
         if current is not None:
             return current.known_since_ms
         earlier = self.table.by_name.get(name)
-        return earlier.known_since_ms if earlier is not None and self._may_keep_expired() else 0
+        return earlier.known_since_ms if earlier is not None else 0
 
     def _agent_for(self, name: str, now_ms: int) -> Agent:
         """Return the `Agent` object for a new registration of this name.
@@ -473,7 +465,7 @@ class Registry:
         agent.roster = expired.roster
         agent.roster_bytes = expired.roster_bytes
         agent.is_stopped = expired.is_stopped
-        agent.pulse = Pulse() if self._may_keep_pulses() else None
+        agent.pulse = Pulse()
         return agent
 
     def _next_order(self, now_ms: int) -> int:
@@ -499,9 +491,7 @@ class Registry:
         staged = self._staged.get(agent.name)
         # A REGISTER that repeats the stored one is only a heartbeat, and writes no registration.
         # Like every REGISTER, it still ends the last report.
-        is_repeat = (
-            staged is None and self._may_keep_pulses() and is_repeated(registration, current)
-        )
+        is_repeat = staged is None and is_repeated(registration, current)
         may_have_report = agent.report_bytes or agent.writes
         if not is_repeat:
             stage_registration(commit.batch, agent.key, registration, current)
@@ -783,8 +773,6 @@ class Registry:
         A KEEPALIVE checks only the grant for the name, so it must not replace the owner token.
         Therefore an instance joins a lease only with a request that has the token, if there is one.
         """
-        if not self._may_keep_pulses():
-            return
         instance_id = label_in(body.fields, "instance")
         may_lease = (
             instance_id and heartbeat_s and body.has_name and owner_hash in (b"", body.owner_hash)
@@ -1378,7 +1366,7 @@ class Registry:
         """
         pending = self._staged.get(agent.name)
         is_searchable = pending is None or pending.doc == agent.doc
-        return card_left_by(agent, now_ms) if is_searchable and self._may_keep_expired() else None
+        return card_left_by(agent, now_ms) if is_searchable else None
 
     def _keep_card(self, card: Agent, now_ms: int) -> bool:
         """Put the card of an expired agent into the table. Return whether it has found a place.

@@ -51,18 +51,11 @@ class Line(NamedTuple):
 
     kind: Kind
     text: str  # without its comment, and without spaces at its ends
-    comment: str = ""  # with its `#`
     number: int = 1
 
     @property
     def words(self) -> list[str]:
         return words_of(self.text)
-
-    @property
-    def has_quoted_group(self) -> bool:
-        """Whether the line has a group in quotes, which release 0.10 would reject or misread."""
-        can_name_groups = self.kind in ("grant", "limit", "check")
-        return can_name_groups and re.search(_QUOTED_GROUP, self.text) is not None
 
     def invalid(self, reason: object) -> Mq9Error:
         """The error for this line.
@@ -81,11 +74,11 @@ def read_line(raw: str, number: int = 1) -> Line:
     """One line, without its line end. The module of its kind finds errors in it."""
     text = raw.strip()
     if not text or text.startswith("#"):
-        return Line("", "", text, number)
+        return Line("", "", number)
     kind = _kind(text)
     may_have_comment = "#" in text and kind != "example"  # an example is any text
     end = _end_of_content(kind, text) if may_have_comment else len(text)
-    return Line(kind, text[:end].rstrip(), text[end:].lstrip(), number)
+    return Line(kind, text[:end].rstrip(), number)
 
 
 def lines_of_kind(lines: Iterable[str], *kinds: Kind) -> Iterator[Line]:

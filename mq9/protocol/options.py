@@ -15,7 +15,6 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from mq9.common.config import features
 from mq9.common.config.limits import (
     ALTERNATIVES_MAX,
     DELAY_S_MAX,
@@ -110,16 +109,6 @@ class Trait(Flag):
     BURST = auto()  # consecutive SENDs to one mailbox can be stored together, without requests
 
 
-class Level(NamedTuple):
-    """The feature level that an option needs, because an older broker would ignore it."""
-
-    level: int
-    text: str  # begins the error
-    is_in: Condition
-    # it is checked only where the mailbox that gets the message is known
-    is_of_target: bool = False
-
-
 class Option(NamedTuple):
     """One header of a SEND."""
 
@@ -135,7 +124,6 @@ class Option(NamedTuple):
     uses: Mapping[str, Condition] = {}
     # it has a meaning only beside this header, for example with this value
     needs: tuple[str, str] | None = None
-    levels: tuple[Level, ...] = ()
 
 
 # --- Values ---------------------------------------------------------------------------------------
@@ -197,22 +185,11 @@ def _ttl_ms(value: bytes) -> int:
 
 _ANY_PATH: Final = Trait.PLAIN | Trait.SIMPLE_TASK
 _IN_NEW_TASK: Final = ("mq9-task", "new")
-_has_context: Final = attrgetter("context_bytes")
-_has_group: Final = attrgetter("task_group")
-_has_signal: Final = attrgetter("signal")
-_has_files: Final = attrgetter("files")
 
 
 def _is_archived(options: SendOptions) -> bool:
     return options.storage == IN_ARCHIVE
 
-
-_TASKS: Final = "tasks, sessions and fencing tokens need"
-_LIMITS: Final = (
-    Level(
-        features.ATTEMPT_LIMITS, "limits of attempts need", lambda options: any(options.attempts)
-    ),
-)
 
 # If an origin refuses several options of a message, its error names the first one of this table.
 OPTIONS: Final = (
@@ -229,13 +206,6 @@ OPTIONS: Final = (
         "1",
         Trait.INHERITED,
         _flag,
-        levels=(
-            Level(
-                features.INHERITED_PRIORITY,
-                "mq9-inherit-priority needs",
-                attrgetter("inherits_priority"),
-            ),
-        ),
     ),
     Option("mq9-key", "key", "status", Trait.HIDDEN | Trait.BURST, _key),
     Option("mq9-ttl", "ttl_ms", "60", Trait.HIDDEN | Trait.BURST, _ttl_ms),
@@ -254,41 +224,31 @@ OPTIONS: Final = (
         _printable(MSG_ID_HEADER_BYTES_MAX),
     ),
     Option("mq9-capability", "capability", "translate", _ANY_PATH, bytes),
-    Option("mq9-attempt-timeout", "attempts", "30", _ANY_PATH | Trait.INHERITED, levels=_LIMITS),
-    Option("mq9-max-deliver", "attempts", "3", _ANY_PATH | Trait.INHERITED, levels=_LIMITS),
-    Option("mq9-retry-delay", "attempts", "1,10", _ANY_PATH | Trait.INHERITED, levels=_LIMITS),
+    Option("mq9-attempt-timeout", "attempts", "30", _ANY_PATH | Trait.INHERITED),
+    Option("mq9-max-deliver", "attempts", "3", _ANY_PATH | Trait.INHERITED),
+    Option("mq9-retry-delay", "attempts", "1,10", _ANY_PATH | Trait.INHERITED),
     Option(
         "mq9-fair-key",
         "fair_key",
         "customer-7",
         Trait.INHERITED,
         _printable(FAIR_KEY_BYTES_MAX),
-        levels=(
-            Level(
-                features.FAIR_KEYS,
-                "fair keys need",
-                lambda options: options.fair_key and not options.delay_ms,
-                True,
-            ),
-        ),
     ),
     Option(
         "mq9-context",
         "context_bytes session_hash",
         "4096",
         Trait.PLAIN,
-        uses={"context": _has_context},
+        uses={"context": attrgetter("context_bytes")},
         needs=("mq9-session", "chat~token"),
-        levels=(Level(features.CONTEXT, "mq9-context needs", _has_context),),
     ),
     Option(
         "mq9-task-group",
         "task_group task_index",
         "batch.1",
         Trait.OF_TASK | Trait.HIDDEN,
-        uses={"task group": _has_group},
+        uses={"task group": attrgetter("task_group")},
         needs=_IN_NEW_TASK,
-        levels=(Level(features.TASK_GROUPS, "task groups need", _has_group, is_of_target=True),),
     ),
     Option(
         "mq9-alternatives",
@@ -308,14 +268,6 @@ OPTIONS: Final = (
             "new task": lambda options: options.task == NEW_TASK,
             "open task": lambda options: options.task and options.task != NEW_TASK,
         },
-        levels=(
-            Level(features.TASKS, _TASKS, attrgetter("task"), is_of_target=True),
-            Level(
-                features.DELAY_IDS,
-                "delayed tasks need",
-                lambda options: options.task and options.delay_ms,
-            ),
-        ),
     ),
     Option(
         "mq9-signal",
@@ -323,9 +275,8 @@ OPTIONS: Final = (
         '{"name":"paid"}',
         Trait.OF_TASK,
         bytes,
-        uses={"signal": _has_signal},
+        uses={"signal": attrgetter("signal")},
         needs=_IN_NEW_TASK,
-        levels=(Level(features.TASK_LABELS, "mq9-signal needs", _has_signal),),
     ),
     # An earlier release ignores the next two, because it compares no inputs.
     Option(
@@ -354,7 +305,6 @@ OPTIONS: Final = (
         "chat",
         Trait.PLAIN | Trait.INHERITED | Trait.ADDRESSES | Trait.RECIPIENTS,
         uses={"session": attrgetter("session")},
-        levels=(Level(features.TASKS, _TASKS, attrgetter("session"), is_of_target=True),),
     ),
     Option("mq9-imported", "is_imported", "1", Trait.PLAIN, needs=("mq9-session", "chat")),
     Option(
@@ -370,13 +320,6 @@ OPTIONS: Final = (
         "debounce",
         "document-7",
         read=bytes,
-        levels=(
-            Level(
-                features.DEBOUNCE,
-                "mq9-debounce needs",
-                lambda options: options.debounce and options.delay_ms,
-            ),
-        ),
     ),
     Option("mq9-object", "reference", "id 1", Trait.PLAIN, uses={"file": attrgetter("reference")}),
     Option(
@@ -385,9 +328,8 @@ OPTIONS: Final = (
         "0 1 box",
         Trait.ADDRESSES,
         bytes,
-        uses={"files": _has_files},
+        uses={"files": attrgetter("files")},
         needs=_IN_NEW_TASK,
-        levels=(Level(features.SUBTASKS, "mq9-files needs", _has_files),),
     ),
     Option(
         "mq9-storage",
@@ -396,14 +338,6 @@ OPTIONS: Final = (
         Trait.SIMPLE_TASK | Trait.INHERITED,
         _storage,
         uses={"memory": lambda options: options.storage == IN_MEMORY, "archive": _is_archived},
-        levels=(
-            Level(
-                features.ARCHIVED_MESSAGES,
-                "mq9-storage: archive needs",
-                _is_archived,
-                is_of_target=True,
-            ),
-        ),
     ),
 )
 # They concern only their own message. Each origin with options permits them, and they travel with

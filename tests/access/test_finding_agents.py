@@ -180,8 +180,3 @@ def test_restricted_fields_are_only_for_their_users(scene: BrokersWithUsers) -> 
         assert (
             boss.command("AGENT.REGISTER", {"name": "hr.de", **wrong})["code"] == "INVALID_REQUEST"
         )
-    scene.host.broker.cluster.feature_level = 5
-    assert (
-        boss.command("AGENT.REGISTER", {"name": "hr.de", "restricted_fields": RESTRICTED})["code"]
-        == "UNAVAILABLE"
-    )

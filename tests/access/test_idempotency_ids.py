@@ -6,10 +6,12 @@ from typing import Any
 import pytest
 
 from broker_node.access.rules.principal import Identity, Principal
-from broker_node.storage.layout import owner_of_ids, shared_ids_key
-from mq9.common.config.features import OWNED_IDS
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.layout import dedup_key, owner_of_ids, pack_u64, shared_ids_key, unpack_u64
+from broker_node.storage.records import with_checksum
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
-from tests.cluster.in_process_cluster import ClusterBroker, InProcessCluster
+from tests.cluster.in_process_cluster import InProcessCluster
+from tests.support.stored_keys import data_keys
 
 GRANTS = "anyone may manage, send, receive >"
 
@@ -141,6 +143,21 @@ def test_ids_that_are_already_stored_stay_valid(tmp_path: Path) -> None:
     broker.close()
 
 
+def test_id_in_a_row_of_release_0_1_counts_for_all_users(broker: InProcessBroker) -> None:
+    _client(broker, "alice").command("MAILBOX.CREATE", {"name": "box"})
+    store, batch = broker.broker.store, Batch()
+    [mailbox] = data_keys(store, Table.STATE)
+    key = dedup_key(unpack_u64(mailbox), b"order-1001")
+    row = pack_u64(7) + pack_u64(broker.clock.wall_ms() + 60_000)
+    batch.put(Table.DEDUP, key, with_checksum(key, row))
+    store.commit(batch)
+    broker.restart()
+    for user in ("alice", "bob"):
+        reply = _client(broker, user).send("box", b"x", msg_id="order-1001")
+        assert reply == {"error": "", "msg_id": 7, "duplicate": True}
+    broker.close()
+
+
 def test_without_access_control_nothing_changes() -> None:
     broker = InProcessBroker(embedding="none")
     first, second = broker.client(), broker.client()
@@ -195,27 +212,4 @@ def test_run_of_messages_for_another_broker(cluster: InProcessCluster) -> None:
         assert [reply.get("duplicate", False) for reply in alice.send_run(address, run)] == [
             is_duplicate
         ] * 4
-    cluster.close()
-
-
-def test_while_a_cluster_contains_older_brokers(cluster: InProcessCluster) -> None:
-    """An older broker has stored ids without an owner, and finds only such ids."""
-
-    def upgrade(*brokers: ClusterBroker) -> None:
-        for broker in brokers:
-            broker.feature_level = OWNED_IDS
-
-    cluster["a"].feature_level = cluster["b"].feature_level = OWNED_IDS - 1
-    address = cluster.address_at("a")
-    _client(cluster["a"], "alice").command("MAILBOX.CREATE", {"name": address})
-    assert _send_all_ways(cluster, "alice", address) == [False, True]
-    # as the older broker asks
-    assert cluster["a"].client().send(address, b"x", msg_id="order-1001")["duplicate"] is True
-    upgrade(cluster["a"])
-    assert _send_all_ways(cluster, "alice", address) == [True, True]
-    assert "duplicate" not in _client(cluster["b"], "alice").send(address, b"x", msg_id="order-2")
-    cluster.move(cluster.slot(address), "b")  # this broker does not know yet that all are upgraded
-    assert _client(cluster["b"], "alice").send(address, b"x", msg_id="order-2")["duplicate"] is True
-    upgrade(cluster["b"])
-    assert _send_all_ways(cluster, "alice", address) == [True, True]
     cluster.close()

@@ -2,8 +2,6 @@
 
 from contextlib import closing
 
-from broker_node.storage.interface import Table
-from mq9.common.config.features import STEPS
 from mq9.testing.broker import header_block
 from tests.access.tenant_clients import call, connect
 from tests.mailbox.audit_events import audited, brief
@@ -13,7 +11,6 @@ from tests.mailbox.tasks.conftest import desk  # noqa: F401  # a fixture
 from tests.mailbox.tasks.journals import REFUND, cleanup_of
 from tests.mailbox.tasks.task_mailboxes import TaskMailboxes
 from tests.support.later import BrokersWithUsers
-from tests.support.stored_keys import data_keys
 
 # ruff: noqa: F811  # the tests use the fixture
 
@@ -148,20 +145,3 @@ def test_each_request_has_one_event_in_the_audit_log() -> None:
         assert sorted(each[:2] for each in brief(broker)[before:]) == [
             (f"TASK.{verb}", "box") for verb, _ in requests
         ]
-
-
-def test_cluster_stores_nothing_that_an_older_broker_misreads() -> None:
-    with TaskMailboxes(is_cluster=True) as older:
-        for broker in older.brokers:
-            broker.feature_level = STEPS - 1
-        run = older.start()
-        good(older.ask(older.child(run)))
-        good(older.answer(run, "yes"))
-        replies = [
-            older.store(run, "a"),
-            older.park(run, until_ms=1),
-            older.signal(run, "paid"),
-            older.call("EMIT", run, "boss", fence=run["fence"], number=2, parts=[], first=2),
-        ]
-        assert {each["code"] for each in replies} == {"UNAVAILABLE"}
-        assert not data_keys(older.host.broker.store, Table.STEP)

@@ -6,7 +6,6 @@ from contextlib import closing
 import pytest
 
 from broker_node.access.rules.principal import Principal
-from mq9.common.config.features import CLUSTER_QUOTAS
 from tests.access.tenant_clients import call, register
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.mailbox.mailbox_with_users import good
@@ -130,7 +129,6 @@ def test_mailboxes_count_once_when_their_broker_fails() -> None:
         client.account = anna
         for name in "abc":
             cluster[name].broker.access.load("limit anna mailboxes=10")
-            cluster[name].feature_level = CLUSTER_QUOTAS - 1
         addresses = [cluster.address_at(name) for name in "abc"]
         for address in addresses:
             good(client.command("MAILBOX.CREATE", {"name": address}))
@@ -141,9 +139,6 @@ def test_mailboxes_count_once_when_their_broker_fails() -> None:
                 cluster[name].broker.accounts.quotas.remaining(anna, "mailboxes") for name in names
             ]
 
-        assert remaining("abc") == [9, 9, 9], "older brokers get no notice"
-        for name in "abc":
-            cluster[name].feature_level = CLUSTER_QUOTAS
         assert remaining("abc") == [7, 7, 7]
         for name in "ab":
             cluster.network.cut(name, "c")

@@ -6,7 +6,6 @@ import pytest
 from broker_node.access.rules.policy import Policy
 from broker_node.access.rules.principal import UNKNOWN_GROUPS
 from broker_node.access.token_claims import subject_of
-from mq9.access.lines import read_line
 from mq9.common.config.settings import Settings
 from mq9.errors import Mq9Error
 
@@ -146,7 +145,6 @@ def test_missing_quotes_are_explained():
 
 
 def test_quotes_of_earlier_documents_keep_their_meaning():
-    assert not read_line('group:a"b may send "jobs"').has_quoted_group
     policy = Policy(f'user bob groups="ops" key={"0" * 16}:{"0" * 64}\ngroup:"ops" may send jobs')
     (bob,) = policy.identities.users()
     assert policy.grants.decide(bob, "send", b"jobs", address="::1", now_ms=0).is_permitted

@@ -13,7 +13,6 @@ from broker_node.commands.request import Effect, Repeat
 from broker_node.commands.tenants import Tenant
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.memory_store import MemoryStore
-from mq9.common.config.features import RECORDED_REPLIES
 from mq9.common.config.limits import DEDUP_WINDOW_S_DEFAULT
 from mq9.errors import error
 from mq9.nats.frames import Publish
@@ -181,17 +180,6 @@ def test_mailbox_that_was_lost_with_its_leader_is_created_again(cluster: InProce
     fail_over(cluster)
     succeed(client, "MAILBOX.CREATE", body, ID)
     succeed(client, "MAILBOX.INFO.cache", {})
-
-
-def test_nothing_is_recorded_or_repeated_during_an_upgrade(cluster: InProcessCluster) -> None:
-    for broker in cluster.brokers.values():
-        broker.feature_level = RECORDED_REPLIES - 1
-    client = cluster["b"].client()
-    inbox = client.publish("MAILBOX.CREATE", PRIVATE, ID)
-    lose_reply(cluster)
-    fail_over(cluster)
-    assert "it is not known whether" in client.decode(inbox)["error"]
-    assert not all_rows(cluster["a"], Table.STEP)
 
 
 def test_repetition_waits_for_the_first_run(broker: InProcessBroker) -> None:

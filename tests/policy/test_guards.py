@@ -10,10 +10,8 @@ from functools import partial
 import pytest
 
 from broker_node.access.outages import policy_outages
-from broker_node.cluster.node import _levels_of
 from broker_node.policy.checks import Checks
 from broker_node.protocols.jetstream.streams.config import timestamp
-from mq9.common.config.features import GUARDS
 from mq9.common.config.limits import (
     GUARD_CHARS_MAX,
     JUDGE_MISSES_MAX,
@@ -455,10 +453,6 @@ def test_waiting_message_follows_a_new_leader() -> None:
 def test_wrong_line_is_explained(words: str, reason: str) -> None:
     with pytest.raises(Mq9Error, match=reason):
         Checks([f"check > {words}"])
-
-
-def test_guard_needs_new_brokers() -> None:
-    assert (GUARDS, "a guard needs") in _levels_of(LINE, "")
 
 
 def test_pattern_named_guard_keeps_its_meaning() -> None:

@@ -7,9 +7,7 @@ import pytest
 
 from bench import policy_topics
 from broker_node.access.rules.policy import Policy, is_grant
-from broker_node.cluster.node import _levels_of
 from broker_node.policy.sentences import sentences_of
-from mq9.common.config.features import TOPICS
 from mq9.common.config.limits import MODEL_QUEUE_BYTES_MAX, SENTENCE_CHARS_MAX, TOPIC_SENTENCES_MAX
 from mq9.errors import Mq9Error
 from mq9.testing.broker import header_block
@@ -160,15 +158,3 @@ def test_quality_on_the_development_data() -> None:
     topics = {each.topic for each in examples}
     rates = policy_topics.mean([judge.rates(examples, requests[::3], each) for each in topics])
     assert (rates.caught >= 0.9, rates.wrongly <= 0.015) == (True, True)
-
-
-@pytest.mark.parametrize(
-    ("document", "needs_level"),
-    [
-        ("example banking What is my balance?", True),
-        ("check > ssn=tag", True),
-        ("pattern ssn [0-9]{9}\ncheck > ssn=tag card=reject", False),
-    ],
-)
-def test_new_lines_wait_for_all_brokers(document: str, needs_level: bool) -> None:
-    assert (TOPICS in dict(_levels_of(document, ""))) is needs_level

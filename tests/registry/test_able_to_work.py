@@ -3,7 +3,6 @@
 import pytest
 
 from broker_node.storage.interface import Table
-from mq9.common.config.features import REROUTING
 from mq9.common.config.limits import AGENT_GONE_S, AGENT_RECONNECT_S
 from mq9.testing.broker import InProcessClient, header_block
 from tests.registry.brokers_with_registry import BrokersWithRegistry, Reply, open_site
@@ -158,16 +157,6 @@ def test_a_tenant_excludes_only_its_own_agent(site: BrokersWithRegistry) -> None
         "$mq9.AI.AGENT.EXCLUDE", {"name": "ada", "exclusion": "excluded"}
     )
     assert (reply["error"], list(site.agents())) == ("", ["ada"])
-
-
-@pytest.mark.slow
-def test_older_leaders_get_no_exclusion_and_no_close() -> None:
-    with open_site("cluster") as site:
-        for host in site.brokers:
-            host.feature_level = REROUTING - 1
-        start(site).close()
-        site.advance(2 * AGENT_RECONNECT_S)
-        assert (exclude(site, "excluded")["code"], status(site)) == ("UNAVAILABLE", "online")
 
 
 @pytest.mark.parametrize("is_own", [False, True])

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from broker_node.registry.commits import Commit
+from broker_node.registry.records import pulse_key
+from broker_node.storage.interface import Table
 from broker_node.storage.memory_store import MemoryStore
-from mq9.common.config.features import AGENT_LEASES
 from mq9.common.config.limits import AGENT_INSTANCE_PLACE_S, KEEPALIVE_BATCH_S
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from mq9.testing.work import ITERATION_CALLS_MAX, WorkCounter
@@ -18,6 +19,7 @@ from tests.cluster.discovery_cluster import DiscoveryCluster
 from tests.cluster.in_process_cluster import SLOTS, ClusterBroker, InProcessCluster
 from tests.registry.broker import RegistryBroker, WordModel
 from tests.registry.steps import rows, stored, wait, without_expired_cards
+from tests.support import old_rows
 from tests.support.full_store import FullStore
 from tests.support.later import BrokersWithUsers
 
@@ -386,21 +388,11 @@ def test_one_user_cannot_fill_the_queue_of_keepalives(cluster: InProcessCluster)
     ] * 2
 
 
-def test_older_brokers_get_every_report_and_no_new_row(cluster: InProcessCluster) -> None:
-    for each in cluster.brokers.values():
-        each.feature_level = AGENT_LEASES - 1
-    program = Program(cluster["c"])
-    assert "leased" not in program.call("REGISTER", "ada", heartbeat=10)
-    assert (program.call("REPORT", "ada"), program.keep_alive()) == (
-        {"error": ""},
-        "UNKNOWN_COMMAND",
-    )
-    before = stored(program.host)
-    program.call("REPORT", "ada")
-    assert len(before) == len(stored(program.host)) == 2
-    assert stored(program.host) != before
-    for each in cluster.brokers.values():
-        each.feature_level = AGENT_LEASES
+def test_agent_of_release_0_6_joins_a_lease_with_a_report(server: InProcessBroker) -> None:
+    Program(server).start("ada")
+    old_rows.delete(server.broker.store, Table.AGENT, lambda key: key.endswith(pulse_key(b"")))
+    server.restart()
+    program = Program(server)
     assert program.call("REPORT", "ada")["leased"]
     assert program.run(40) == {1}
 

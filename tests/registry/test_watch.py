@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 
 from broker_node.access.rules.principal import NO_ACCOUNT
-from mq9.common.config.features import AGENT_WATCHES
 from mq9.common.config.limits import RECLAIM_TICK_S, WATCH_PAGE_BYTES, WATCH_PAGE_ITEMS
 from mq9.testing.broker import InProcessClient
 from tests.registry.brokers_with_registry import BrokersWithRegistry, Reply, open_site
@@ -237,9 +236,6 @@ def test_an_unreachable_agent_is_not_removed() -> None:
         client = site.host.client()
         site.cluster["a"].lease = False
         assert client.command("AGENT.WATCH")["code"] == "UNAVAILABLE"
-        site.cluster["a"].lease = True
-        site.host.feature_level = AGENT_WATCHES - 1
-        assert "newest release" in client.command("AGENT.WATCH")["error"]
 
 
 def test_a_subscriber_of_the_directory_gets_a_reset(site: BrokersWithRegistry) -> None:

@@ -5,9 +5,7 @@ from collections import Counter
 import pytest
 
 from broker_node.registry.fit.query import BELOW_THRESHOLD, LESS_FIT
-from mq9.common.config.features import ROUTING
 from mq9.errors import error
-from mq9.testing.broker import header_block
 from tests.routing.fleet import MESSAGES_MAX, Fleet, header_of, item_of, verdicts
 from tests.support.later import BOSS_KEY
 from tests.support.tenants import enter, tenant_lines
@@ -269,23 +267,3 @@ def test_tenants_have_short_names_and_own_pins(fleet: Fleet) -> None:
             f"$mq9.AI.TENANT.STATE.{reply['next']}", {"name": "acme", "remove": True}
         )
     assert len(fleet.pins()) == 1
-
-
-@pytest.mark.parametrize("fleet", ["a"], indirect=True)
-def test_older_brokers_get_nothing_new(fleet: Fleet) -> None:
-    fleet.add("one", "two")
-    for host in fleet.scene.brokers:
-        host.feature_level = ROUTING - 1  # type: ignore[attr-defined]  # only a host in a cluster has it
-    replies = fleet.submit_together(list("abab"))
-    assert (fleet.counts("one", "two"), fleet.pins()) == ([2, 0], [])
-    assert "routing" not in fleet.status(replies[0])
-    assert (
-        fleet.client.command("AGENT.ROUTE", b"", header_block(capability="pay", route_id="7"))[
-            "code"
-        ]
-        == "UNAVAILABLE"
-    )
-    assert (
-        fleet.on_task("SUBMIT", fleet.take("one"), key="k", sends=[item_of()])["code"]
-        == "UNAVAILABLE"
-    )

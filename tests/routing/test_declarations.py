@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from mq9.common.config.features import DECLARATIONS
 from mq9.testing.broker import InProcessClient, header_block
 from tests.registry.brokers_with_registry import open_site
 from tests.routing.fleet import Reply, header_of, verdicts
@@ -137,15 +136,6 @@ def test_wrong_declaration_registers_nothing(shop: Shop) -> None:
 def test_fields_of_a_card_declare_nothing(shop: Shop) -> None:
     assert "temporary" not in start(shop, "new", b"", replaces="old", temporary=True)
     assert shop.route()["agent"] == "old"
-
-
-def test_declarations_wait_for_the_end_of_an_upgrade() -> None:
-    with open_site("cluster") as site:
-        shop = Shop(site)
-        for host in site.brokers:
-            host.feature_level = DECLARATIONS - 1
-        for header in (replacing(), header_block(temporary="1")):
-            assert start(shop, "new", header)["code"] == "UNAVAILABLE"
 
 
 @pytest.mark.parametrize("how", ["stopped", "unregistered", "silent", "expired"])

@@ -4,7 +4,6 @@ import pytest
 
 from broker_node.registry.fit.query import LESS_FIT
 from broker_node.storage.interface import Table
-from mq9.common.config.features import REROUTING
 from mq9.common.config.limits import AGENT_GONE_S, SUBTASK_CHECK_S, TASK_KEEP_S_DEFAULT
 from tests.routing.fleet import Fleet, Reply, header_of, item_of, verdicts
 from tests.support.tenants import enter, tenant_lines
@@ -205,21 +204,6 @@ def test_a_task_can_return_to_its_first_agent(fleet: Fleet) -> None:
     fleet.advance(2)
     assert fleet.counts("one", "two") == [0, 0]
     assert not fleet.scene.host.broker.store.keys(Table.TASK, b"", b"\xff", 1)
-
-
-@pytest.mark.parametrize("fleet", ["a"], indirect=True)
-def test_a_task_of_release_0_7_still_moves(fleet: Fleet) -> None:
-    fleet.add("one", "two")
-    for host in fleet.scene.brokers:
-        host.feature_level = REROUTING - 1
-    rejected, waiting = fleet.submit(), fleet.submit()
-    fleet.reject(rejected["agent"])
-    assert fleet.status(rejected)["mail_address"] == waiting["agent"]
-    for host in fleet.scene.brokers:
-        host.feature_level = REROUTING
-    fleet.stop(waiting["agent"])
-    fleet.advance(GONE_S)
-    assert fleet.status(waiting)["mail_address"] == rejected["agent"]
 
 
 # --- Subtasks -------------------------------------------------------------------------------------

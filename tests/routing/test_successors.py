@@ -3,14 +3,19 @@
 from collections.abc import Iterator
 
 import pytest
+from msgspec.structs import replace
 
 from broker_node.cluster.discovery.coordinator import DiscoveryCoordinator
+from broker_node.mailbox.model import Requirement, RoutingChoice
+from broker_node.mailbox.state.task_record import TaskRecord
 from broker_node.registry.fit.query import FITTING_MAX
-from mq9.common.config.features import SUCCESSORS
-from mq9.common.config.limits import EXPIRED_CARD_KEEP_S
+from broker_node.storage.memory_store import MemoryStore
+from mq9.common.config.limits import AGENT_GONE_S, EXPIRED_CARD_KEEP_S
 from tests.registry.brokers_with_registry import open_site
-from tests.routing.fleet import Reply, header_of, item_of, verdicts
+from tests.routing.fleet import Fleet, Reply, header_of, item_of, verdicts
 from tests.routing.shop import ABSENCES, NEED, TTL_S, Shop
+from tests.support import old_rows
+from tests.support.later import open_scene
 from tests.support.tenants import enter, tenant_lines
 
 pytestmark = pytest.mark.slow
@@ -160,19 +165,58 @@ def test_expired_card_outlasts_a_failover_and_gets_no_work(shop: Shop, how: str,
     assert (shop.route()["agent"], len(shop.site.rows())) == ("ordering", 1)
 
 
-@pytest.mark.parametrize("shop", ["cluster"], indirect=True)
+def with_fixed_alternatives(record: TaskRecord) -> TaskRecord:
+    """Return the record as release 0.7 has stored it: with the other agent, and no request."""
+    routing = record.opening.choice.routing
+    wanted = Requirement(routing.capability, "", False, frozenset(), may_be_offline=False)
+    other = b"one" if routing.agent == "two" else b"two"
+    choice = RoutingChoice(routing, requirement=wanted)
+    return replace(record, opening=replace(record.opening, alternatives=(other,), choice=choice))
+
+
+def test_a_task_of_release_0_7_still_moves() -> None:
+    with open_scene("server", store=MemoryStore()) as scene:
+        fleet = Fleet(scene)
+        fleet.is_registered = True
+        fleet.add("one", "two")
+        rejected, waiting = fleet.submit(), fleet.submit()
+        old_rows.rewrite(scene.host.broker.store, TaskRecord, with_fixed_alternatives)
+        scene.host.restart()
+        fleet.connect()
+        fleet.reject(rejected["agent"])
+        assert fleet.status(rejected)["mail_address"] == waiting["agent"]
+        fleet.stop(waiting["agent"])
+        fleet.advance(AGENT_GONE_S + 2)
+        assert fleet.status(waiting)["mail_address"] == rejected["agent"]
+
+
+def without_evidence(record: TaskRecord) -> TaskRecord:
+    choice = replace(record.opening.choice, evidence=None)
+    return replace(record, opening=replace(record.opening, choice=choice))
+
+
+@pytest.mark.parametrize("shop", ["server"], indirect=True)
 def test_task_of_release_0_8_waits_for_the_same_job(shop: Shop) -> None:
-    for host in shop.site.brokers:
-        host.feature_level = SUCCESSORS - 1
-    shop.call("AGENT.UNREGISTER", name="ordering")
-    sent = shop.submit()
+    shop.call("AGENT.UNREGISTER", name="ordering", release=True)
+    sent, host = shop.submit(), shop.site.host
+    old_rows.rewrite(host.broker.store, TaskRecord, without_evidence)
+    host.restart()
+    shop.client = host.client()
     shop.add("shipping", "Ships orders")
-    assert shop.name_successor("shipping")["code"] == "UNAVAILABLE"
-    shop.leave("expired")
-    assert (len(shop.site.rows()), shop.status(sent).get("moved_to")) == (1, None)
+    shop.leave("forgotten")  # That release has kept no card of an expired agent.
+    assert shop.status(sent).get("moved_to") is None
     shop.add("new", "Cancels orders")
     shop.check_tasks()
     assert shop.status(sent)["moved_to"] == "new"
+
+
+def test_new_name_with_another_description_is_no_successor(shop: Shop) -> None:
+    shop.call("AGENT.UNREGISTER", name="ordering", release=True)
+    sent = shop.submit()
+    shop.leave("stopped")
+    shop.add("new", "Voids orders")
+    shop.check_tasks()
+    assert (shop.route().get("agent"), shop.status(sent).get("moved_to")) == (None, None)
 
 
 def test_stopped_agent_is_listed_until_it_expires(shop: Shop) -> None:

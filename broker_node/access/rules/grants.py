@@ -48,11 +48,6 @@ _NAME_PREFIX: Final = re.compile(
 _invalid: Final = partial(error, "INVALID_REQUEST")
 
 
-def has_name_prefix(text: str) -> bool:
-    """Whether a pattern in the text selects streams or buckets by the beginning of their names."""
-    return _NAME_PREFIX.search(text) is not None
-
-
 @dataclass(frozen=True, slots=True)
 class Grant:
     """One `may` or `never` line. `str(grant)` is the line with single spaces."""

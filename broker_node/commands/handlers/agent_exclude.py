@@ -8,14 +8,12 @@ from broker_node.commands.request import Permission, Request
 from broker_node.commands.routing.leaders import evacuate
 from broker_node.registry.records import EXCLUDED, REVOKED, Exclusion
 from broker_node.registry.requests import AgentBody, parse_agent
-from mq9.common.config.features import REROUTING, SUCCESSORS
 from mq9.common.config.limits import AGENT_NAME_BYTES_MAX
 from mq9.errors import Mq9Error, error
 from mq9.protocol.replies import success
 
 _NONE: Final = "none"
-# An exclusion with a successor has its own word, because older brokers would ignore a new field.
-_REPLACED: Final = "replaced"
+_REPLACED: Final = "replaced"  # an exclusion with a successor
 _CHECK: Final = "check"  # It changes nothing.
 _KINDS: Final = (EXCLUDED, _REPLACED, REVOKED, _NONE, _CHECK)
 
@@ -26,7 +24,6 @@ def handle(request: Request) -> None:
     With a successor, `known` says whether the registry has a card with the excluded name.
     The reply to a check has the present `successor`, and `may_change`.
     """
-    request.partition.check_level(REROUTING, "exclusions of agents")
     body = parse_agent(request.payload, name_only=True)
     kind = body.fields.get("exclusion")
     if not body.has_name or kind not in _KINDS:
@@ -38,7 +35,7 @@ def handle(request: Request) -> None:
         may_change = _may_change(request, body, present)
         request.respond(success(may_change=may_change, successor=present and present.successor))
         return
-    successor = _successor_in(request, body) if kind == _REPLACED else ""
+    successor = _successor_in(body) if kind == _REPLACED else ""
     # A misspelt name must not look like a success. But tasks can outlast the card of their agent.
     is_known = body.name in registry.table.by_name
     if present is None and not (is_known or successor):
@@ -65,9 +62,8 @@ def handle(request: Request) -> None:
     request.record(reply)
 
 
-def _successor_in(request: Request, body: AgentBody) -> str:
-    """Return the name of the successor. Raises INVALID_REQUEST, or UNAVAILABLE in an upgrade."""
-    request.partition.check_level(SUCCESSORS, "successors of agents")
+def _successor_in(body: AgentBody) -> str:
+    """Return the name of the successor. Raises INVALID_REQUEST."""
     given = body.fields.get("successor")
     name = given.strip() if isinstance(given, str) else ""
     if name in ("", body.name) or len(name.encode()) > AGENT_NAME_BYTES_MAX:

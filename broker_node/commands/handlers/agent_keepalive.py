@@ -10,8 +10,6 @@ import msgspec
 from broker_node.commands.registrants import lease_key, tie_to_connection
 from broker_node.commands.request import Request
 from broker_node.registry.pulses import Renewal
-from mq9.common.config.features import AGENT_LEASES
-from mq9.errors import error
 from mq9.protocol.replies import OK, success
 from mq9.protocol.requests import decode
 
@@ -27,9 +25,6 @@ _decoder: Final = msgspec.json.Decoder(KeepaliveRequest)
 
 def handle(request: Request) -> None:
     """Reply: `{error, agents}`, without `agents` if a shard has not replied."""
-    # During an upgrade, reply as the older brokers of this cluster do.
-    if request.broker.feature_level < AGENT_LEASES:
-        raise error("UNKNOWN_COMMAND", subject=request.subject.decode())
 
     def on_renewed(count: int | None) -> None:
         request.respond(OK if count is None else success(agents=count))

@@ -22,7 +22,6 @@ from broker_node.commands.routing.need import CHOICE, NOT_STORED, AgentNeed, par
 from broker_node.mailbox.model import RoutingChoice
 from broker_node.mailbox.routing.next_agent import moved
 from broker_node.mailbox.writing.admission import TO_AGENT
-from mq9.common.config.features import REROUTING
 from mq9.common.config.limits import ROUTED_MOVES_MAX
 from mq9.errors import RETRY_AFTER, Mq9Error, RequestError, error, from_reply
 from mq9.protocol.headers import with_lines, without
@@ -51,12 +50,12 @@ async def _deliver(request: Request, need: AgentNeed, chooser: AgentChooser) -> 
     with closing(chooser):
         while True:
             choice = await chooser.choose()
-            send = _RoutedSend(request, *_subject_and_header(request, need, chooser, choice))
+            send = _RoutedSend(request, *_subject_and_header(request, need, choice))
             reply: Fields = await wait(send.run)
             # A signal follows its task, if that has moved since the first request with its id.
             while "moved_to" in reply and len(choice.left) < ROUTED_MOVES_MAX:
                 choice = moved(choice, reply["moved_to"], Reason.GONE)
-                send = _RoutedSend(request, *_subject_and_header(request, need, chooser, choice))
+                send = _RoutedSend(request, *_subject_and_header(request, need, choice))
                 reply = await wait(send.run)
             routing = choice.routing
             if not reply["error"]:
@@ -72,22 +71,17 @@ async def _deliver(request: Request, need: AgentNeed, chooser: AgentChooser) -> 
 
 
 def _subject_and_header(
-    request: Request, need: AgentNeed, chooser: AgentChooser, choice: RoutingChoice
+    request: Request, need: AgentNeed, choice: RoutingChoice
 ) -> tuple[bytes, bytes]:
     """Return the SEND to the chosen agent. For a new task, its header carries the decision."""
     options, address = need.options, choice.routing.mail_address.encode()
     header = without(request.header, *NOT_STORED)
-    if options.task != NEW_TASK or not chooser.has_pins:
+    if options.task != NEW_TASK:
         return SEND_PREFIX + address, header
     if options.alternatives:  # The client has named its own, in an order.
         choice = replace(choice, is_ordered=True)
     may_move_early = not (options.alternatives or options.task_group or options.signal)
-    if request.broker.feature_level >= REROUTING:
-        choice = replace(choice, request=need.route_request(may_move_early=may_move_early))
-    elif may_move_early and (others := chooser.alternatives(choice)):
-        # This cluster cannot route a task again, so the task gets a fixed list of alternatives.
-        choice = replace(choice, requirement=need.requirement)
-        header = with_lines(header, b"mq9-alternatives: %b\r\n" % ",".join(others).encode())
+    choice = replace(choice, request=need.route_request(may_move_early=may_move_early))
     choice_line = b"%b: %b\r\n" % (CHOICE.encode(), msgspec.json.encode(choice))
     return ROUTED_PREFIX + address, with_lines(header, choice_line)
 

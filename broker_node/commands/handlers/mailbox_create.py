@@ -13,7 +13,6 @@ from typing import Any
 import msgspec
 from msgspec import UNSET
 
-from broker_node.access.rules.principal import NO_ACCOUNT
 from broker_node.base.callbacks import Done
 from broker_node.commands.agent_mailboxes import find_reservation
 from broker_node.commands.delivery_options import with_options
@@ -25,7 +24,6 @@ from broker_node.registry.clients import MailboxOwner
 from mq9.access.tenants import check_agent
 from mq9.common.base.clock import shown_ms
 from mq9.common.config import limits
-from mq9.common.config.features import AGENT_NAME_AS_ADDRESS
 from mq9.errors import Mq9Error, error
 from mq9.protocol.address import (
     check_address,
@@ -95,8 +93,7 @@ def _create(
 
     with partition.durable.commit.atomic():
         if mailbox is None:
-            account = request.account if partition.has_accounts() else NO_ACCOUNT
-            mailbox = partition.mailboxes.create(address, definition(), on_durable, account)
+            mailbox = partition.mailboxes.create(address, definition(), on_durable, request.account)
         elif is_new:
             if body.must_match:
                 check_storage(body, mailbox)
@@ -141,7 +138,7 @@ def _check_agent_name(request: Request, body: CreateRequest, address: bytes) -> 
     """
     exists = error("MAILBOX_EXISTS", name=f"{address.decode()} (the name of an agent)")
     may_exist = body.exist_ok or request.is_v1
-    if not may_exist or request.partition.feature_level < AGENT_NAME_AS_ADDRESS:
+    if not may_exist:
         raise exists
     try:
         _check_new_address(request, body, address)
@@ -187,18 +184,12 @@ def _reply(request: Request, mailbox: Mailbox, token: bytes, *, is_new: bool) ->
 def _address(partition: Partition, body: CreateRequest) -> tuple[bytes, bytes]:
     """Return the public address and the owner token. A client may choose both, as `name~TOKEN`."""
     if body.name is None:
-        address = partition.mailboxes.unused_address()
-        return address, new_secret() if partition.has_owner_tokens() else b""
+        return partition.mailboxes.unused_address(), new_secret()
     name, separator, token = body.name.encode().partition(b"~")
     if separator:
         check_token(token)
     elif body.private:
         token = new_secret()
-    if token and not partition.has_owner_tokens():
-        raise error(
-            "UNAVAILABLE",
-            reason="private mailboxes with a name need the newest release on all brokers",
-        )
     return name, token
 
 
@@ -213,10 +204,6 @@ def _definition(request: Request, body: CreateRequest, owner_hash: bytes) -> Def
         raise error("INVALID_REQUEST", reason=f"desc is longer than {limits.DESC_BYTES_MAX} bytes")
     if body.storage not in (None, "", "memory", "disk", "lmdb", "archive"):
         raise error("INVALID_REQUEST", reason="storage must be memory, disk or archive")
-    if body.storage == "archive" and not partition.has_archive():
-        raise error(
-            "UNAVAILABLE", reason="mailboxes with an archive need the newest release on all brokers"
-        )
     task_keep_s = parse_task_keep(body.task_keep)
     check_retention(body.retention, has_archive=body.storage == "archive")
     if not 0 <= (body.group_keep or 0) <= limits.TTL_S_MAX:

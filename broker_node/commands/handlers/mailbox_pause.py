@@ -10,7 +10,6 @@ from broker_node.commands.request import Request
 from broker_node.mailbox.model import DeliveryPause, Mailbox
 from broker_node.mailbox.reports.description import pause_fields
 from mq9.common.base.clock import Clock, stored_ms
-from mq9.common.config.features import DELIVERY_PAUSES
 from mq9.common.config.limits import DELAY_S_MAX, REASON_BYTES_MAX
 from mq9.errors import Mq9Error, error
 from mq9.protocol.duration import milliseconds
@@ -32,7 +31,6 @@ _decoder: Final = msgspec.json.Decoder(DeliveryPauseRequest)
 def handle(request: Request) -> None:
     """Reply: `{error, mail_address, delivery_pause}`, once the pause is durable."""
     mailbox, clock = request.mailbox(), request.partition.clock
-    request.partition.check_level(DELIVERY_PAUSES, "pauses of delivery")
     body = decode(_decoder, request.payload)
     reason = body.reason or ""
     if len(reason.encode()) > REASON_BYTES_MAX:

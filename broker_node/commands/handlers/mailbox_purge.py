@@ -29,7 +29,6 @@ from broker_node.storage.missing_objects import MissingObject
 from broker_node.storage.object_rows import ObjectRow
 from broker_node.storage.records import unpack_metadata
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import EVICTED_TASKS
 from mq9.errors import Mq9Error, NotFound, NotLoaded, error
 from mq9.protocol.headers import TASK_START, task_in
 from mq9.protocol.replies import success
@@ -147,7 +146,7 @@ def _remove_task(partition: Partition, mailbox: Mailbox, task_id: bytes, user: s
         tasks.subtasks.check_parent(mailbox, task)
     if tasks.ranking.is_needed(mailbox, task):
         return False
-    if task.record.task_group and partition.feature_level >= EVICTED_TASKS:
+    if task.record.task_group:
         tasks.groups.on_evicted(mailbox, task)
     tasks.store.delete(mailbox, task, ignore_result)
     return True

@@ -15,7 +15,6 @@ from broker_node.commands.handlers.mailbox_create import check_retention, parse_
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Definition, Mailbox
 from broker_node.mailbox.tasks.keep_changes import begin_keep_change
-from mq9.common.config.features import EVICTED_TASKS
 from mq9.errors import Mq9Error, NotFound, error
 from mq9.protocol.replies import success
 from mq9.protocol.requests import UpdateRequest, decode, update_decoder
@@ -31,7 +30,7 @@ def handle(request: Request) -> None:
     body = _read_body(request, mailbox)
     _check_unchanged(mailbox, body)
     definition = with_options(
-        _with_retention(request, mailbox, body),
+        _with_retention(mailbox, body),
         request,
         body,
         mailbox.address,
@@ -82,7 +81,7 @@ def _read_body(request: Request, mailbox: Mailbox) -> UpdateRequest:
     return decode(update_decoder, msgspec.json.encode(fields))
 
 
-def _with_retention(request: Request, mailbox: Mailbox, body: UpdateRequest) -> Definition:
+def _with_retention(mailbox: Mailbox, body: UpdateRequest) -> Definition:
     """Return the mailbox's definition with the `retention` and `task_keep` of the body."""
     definition = mailbox.definition
     if body.retention and body.retention != mailbox.shown_retention:
@@ -96,8 +95,6 @@ def _with_retention(request: Request, mailbox: Mailbox, body: UpdateRequest) -> 
     if body.task_keep and body.task_keep != definition.task_keep_s:
         task_keep_s = 0 if body.task_keep == _DEFAULT_KEEP else parse_task_keep(body.task_keep)
         definition = replace(definition, task_keep_s=task_keep_s)
-    if definition.task_keep_s != mailbox.definition.task_keep_s:
-        request.partition.check_level(EVICTED_TASKS, "changes of task_keep")
     return definition
 
 

@@ -14,7 +14,6 @@ from broker_node.mailbox.tasks.attempt_log import short_traceback
 from broker_node.partitions.partition import Partition
 from mq9.common.base.clock import stored_ms
 from mq9.common.config import limits
-from mq9.common.config.features import SUBTASKS
 from mq9.errors import Mq9Error, error
 from mq9.nats.frames import Publish
 from mq9.protocol.reason import short_reason
@@ -69,7 +68,7 @@ def _add_traceback(request: Request, mailbox: Mailbox, ack: Ack, traceback: str)
     """Record the traceback of a failed attempt. Other acknowledgements ignore it."""
     partition = request.partition
     has_failed = ack.outcome in (Outcome.RETRY, Outcome.DEAD)
-    if not ack.fence or not has_failed or partition.feature_level < SUBTASKS:
+    if not ack.fence or not has_failed:
         return
     tasks = _tasks_of(request, mailbox, ack)
     text = screen_reason(request, mailbox, short_traceback(traceback), tasks)

@@ -2,13 +2,11 @@
 
 from broker_node.commands.delays import delay_id_in
 from broker_node.commands.request import Request
-from mq9.common.config.features import DELAY_IDS
 
 
 def handle(request: Request) -> None:
     """The body is ignored. Reply: `{error:""}`, once the removal is durable."""
     partition, mailbox = request.partition, request.mailbox()
-    partition.check_level(DELAY_IDS, "ids of delayed messages")
     delay_id = delay_id_in(request)
     task = partition.delay_queue.find(mailbox, delay_id).task
     if task:

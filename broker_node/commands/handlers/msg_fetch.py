@@ -7,7 +7,7 @@ from broker_node.commands.feeds import FEED_FETCH, fetch_for_feed, log_lease
 from broker_node.commands.handlers.msg_ack import lease_ms
 from broker_node.commands.message_lists import MessageList
 from broker_node.commands.request import Request
-from broker_node.commands.windows import check_windows, end_window, open_window
+from broker_node.commands.windows import end_window, open_window
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.postponed_windows import PostponedFetch
 from broker_node.mailbox.reading.reader import may_be_cut
@@ -25,7 +25,6 @@ from broker_node.partitions.partition import Partition
 from broker_node.registry.clients import DISCONNECTED
 from mq9.common.base.clock import stored_ms
 from mq9.common.config import limits
-from mq9.common.config.features import FIXED_TAGS
 from mq9.errors import Mq9Error, error
 from mq9.protocol.message import Fetched, shifted
 from mq9.protocol.replies import fetch_encoding, messages_reply, success
@@ -136,7 +135,6 @@ def _open_or_end_window(
     request: Request, mailbox: Mailbox, params: FetchParams, config: FetchConfig
 ) -> None:
     """Open a window, unless its size is 0, or the mailbox has another lease than it expects."""
-    check_windows(request.partition.feature_level)
     size = bounded("window", config.window, 0, 0, limits.FETCH_MESSAGES_MAX)
     has_mailbox_lease = config.mailbox_ack_wait is True
     is_outdated = has_mailbox_lease and params.lease_ms != lease_ms(request, mailbox, None)
@@ -146,7 +144,7 @@ def _open_or_end_window(
         end_window(request, mailbox)
 
 
-def _check_fence(partition: Partition, config: FetchConfig, group: str) -> None:
+def _check_fence(config: FetchConfig, group: str) -> None:
     """Raise an error unless the options for fencing tokens fit together."""
     if config.fence and not group:
         raise error(
@@ -154,8 +152,6 @@ def _check_fence(partition: Partition, config: FetchConfig, group: str) -> None:
         )
     if config.lasting and (not config.fence or config.window):
         raise error("INVALID_REQUEST", reason="lasting needs fence, and no window")
-    if config.fence:
-        partition.check_tasks()
 
 
 def _params(
@@ -181,7 +177,7 @@ def _params(
     )
     if wait_ms >= _LONG_WAIT_MS:
         wait_ms -= limits.FETCH_EARLY_REPLY_MS
-    _check_fence(partition, config, group)
+    _check_fence(config, group)
     needs_request_key = config.fence or config.window or mailbox.definition.key_limit
     return FetchParams(
         owner=request.client.id,
@@ -197,7 +193,7 @@ def _params(
         deliver=deliver,
         start=start,
         restart_group=body.force_deliver is True,
-        tags=_tags(partition, body),
+        tags=_tags(body),
         has_fixed_tags=isinstance(body.tags, GroupFilter),
         lease_ms=lease_ms(request, mailbox, config.ack_wait_ms),
         keep_leases=config.hold is True,
@@ -228,7 +224,7 @@ def _claim(body: FetchRequest, mailbox: Mailbox) -> Claim:
     return Claim.FILTER if body.tags else Claim.WORKER
 
 
-def _tags(partition: Partition, body: FetchRequest) -> tuple[bytes, ...]:
+def _tags(body: FetchRequest) -> tuple[bytes, ...]:
     """Return the tags of the request, or those that it fixes for its group."""
     if not isinstance(body.tags, GroupFilter):
         return tag_list(body.tags)
@@ -237,7 +233,6 @@ def _tags(partition: Partition, body: FetchRequest) -> tuple[bytes, ...]:
         raise error("INVALID_REQUEST", reason="fixed tags need group_name and at least one tag")
     if max(map(len, tags)) > limits.TAG_BYTES_MAX:
         raise error("INVALID_REQUEST", reason=f"a tag is longer than {limits.TAG_BYTES_MAX} bytes")
-    partition.check_level(FIXED_TAGS, "groups with fixed tags")
     return tags
 
 

@@ -4,13 +4,11 @@ from functools import partial
 
 from broker_node.commands.delays import delay_id_in, parse_move
 from broker_node.commands.request import Request
-from mq9.common.config.features import DELAY_IDS
 
 
 def handle(request: Request) -> None:
     """Reply: `{error, due_ms}`, once the change is durable."""
     partition, mailbox = request.partition, request.mailbox()
-    partition.check_level(DELAY_IDS, "ids of delayed messages")
     due_ms, reply = parse_move(request)
     done = partial(request.finish, reply=reply)
     delay_id = delay_id_in(request)

@@ -8,7 +8,6 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.overdraft import check_task_capacity
 from broker_node.mailbox.unused import unused_of
 from broker_node.storage.object_rows import ObjectHeader, object_digest
-from mq9.common.config.features import COUNTED_USERS, OBJECTS
 from mq9.common.config.limits import (
     OBJECT_BYTES_MAX,
     OBJECT_PART_BYTES_MAX,
@@ -27,7 +26,6 @@ _UNVERIFIED_SHARE: Final = 0.5
 def handle(request: Request) -> None:
     """Reply: `{error:""}`, once the part is durable. mq9-object and mq9-part name the part."""
     partition, data = request.partition, request.payload
-    partition.check_level(OBJECTS, "objects")
     object_id, part = _parse_headers(request.header)
     if len(data) > OBJECT_PART_BYTES_MAX:
         raise error("PAYLOAD_TOO_LARGE", size=len(data), limit=OBJECT_PART_BYTES_MAX)
@@ -45,11 +43,11 @@ def handle(request: Request) -> None:
     with backend.commit.atomic():
         if stored is None:
             _check_size(request, mailbox, header)
-            account = _check_capacity(request, mailbox)
+            _check_capacity(request, mailbox)
             # Making space deletes expired data, which can include this object.
             if header is not None and objects.header(backend, mailbox.address, digest) is None:
                 raise error("OBJECT_NOT_FOUND", reason="its earlier parts have expired")
-            objects.put(mailbox, digest, part, data, account)
+            objects.put(mailbox, digest, part, data, request.account.name)
         backend.commit.then(request.finish)
 
 
@@ -98,14 +96,14 @@ def _check_size(request: Request, mailbox: Mailbox, header: ObjectHeader | None)
     )
 
 
-def _check_capacity(request: Request, mailbox: Mailbox) -> str | None:
-    """Raise an error unless the part fits, and return the account of the upload.
+def _check_capacity(request: Request, mailbox: Mailbox) -> None:
+    """Raise an error unless the part fits.
 
     An upload with mq9-for-task belongs to accepted work, and may use the overdraft.
     """
     partition, size, account = request.partition, len(request.payload), request.account.name
     task_id = _value_of(request.header, "mq9-for-task").encode()
-    is_for_task = is_task_id(task_id) and partition.feature_level >= COUNTED_USERS
+    is_for_task = is_task_id(task_id)
     task = partition.tasks.store.find(mailbox, task_id) if is_for_task else None
     unused_max = max(partition.settings.max_mailbox_bytes, OVERDRAFT_BYTES_MIN) * _UNVERIFIED_SHARE
     # Uploads have no owner token. As for a signal, the id of an open task is the proof.
@@ -117,5 +115,4 @@ def _check_capacity(request: Request, mailbox: Mailbox) -> str | None:
         partition.writer.check_overdraft(mailbox, size, _UNVERIFIED_SHARE)
     else:
         partition.writer.check_bytes(mailbox, size)
-        return partition.retention.check_share(mailbox, account, size)
-    return account
+        partition.retention.check_share(mailbox, account, size)

@@ -27,7 +27,6 @@ from broker_node.mailbox.tasks.late_answers import LATEST_QUESTION, is_explained
 from broker_node.mailbox.tasks.tree import Node, latest_node, node_name, open_questions, own_node
 from broker_node.mailbox.tasks.unseen_answers import missing_id, needs_id
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
-from mq9.common.config.features import ANSWER_RECORDS, SUBTASKS
 from mq9.common.files.exact_json import verbatim
 from mq9.errors import Mq9Error, error, from_reply
 from mq9.protocol.address import new_secret
@@ -64,7 +63,6 @@ def handle(request: Request) -> None:
     """Reply: `{error:""}`, once the task that has asked has stored the answer."""
     body = decode(_decoder, request.payload)
     partition, mailbox, request_id = request.partition, request.mailbox(), request.request_id()
-    partition.check_level(SUBTASKS, "answers with TASK.ANSWER")
     task = partition.tasks.get(mailbox, task_in(request))
     named_node, generation = _question_for(request, mailbox, task, body.id)
     # The cluster of a subtask's parent names the subtask by its node.
@@ -86,7 +84,7 @@ def handle(request: Request) -> None:
         else new_secret()
     )
     header = _HEADER % (task_id, if_generation, form, answer_id.translate(_NO_DIGITS))
-    header = with_lines(header, _claim_line(request, body.on_behalf_of))
+    header = with_lines(header, _claim_line(body.on_behalf_of))
     header = _screened(request, mailbox, address, header, payload)
     if partition.transfers.is_remote(address):
         question_id = f"{node_name(node_id)}.{if_generation}"
@@ -138,11 +136,10 @@ def _screened(
     return header
 
 
-def _claim_line(request: Request, claim: str | None) -> bytes:
+def _claim_line(claim: str | None) -> bytes:
     """Return the header line with which a SEND would make this claim, or empty."""
     if not claim:
         return b""
-    request.partition.check_level(ANSWER_RECORDS, "answers with on_behalf_of")
     if not is_claim(claim):
         raise error("INVALID_REQUEST", reason=f"on_behalf_of may have {CLAIM_RULE}")
     return f"{CLAIM_HEADER}: {claim}\r\n".encode()

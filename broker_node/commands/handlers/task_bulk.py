@@ -33,7 +33,6 @@ from broker_node.mailbox.audit_log import name_of
 from broker_node.mailbox.reports.task_search import CHUNK_ROWS, TaskSearch, check_times
 from broker_node.mailbox.state.task_record import Task
 from mq9.common.base.clock import Clock, shown_ms
-from mq9.common.config.features import REPAIRS, TASK_LABELS
 from mq9.common.config.limits import (
     BULK_BATCH_TASKS,
     BULK_FAILURES_SHOWN,
@@ -129,9 +128,6 @@ _raw_decoder: Final = msgspec.json.Decoder(_RawBody)
 def handle(request: Request) -> None:
     """Reply: `{error, total, done, failed, failures, pause_ms, next?}`, and `_extra_fields`."""
     body, mailbox = decode(_decoder, request.payload), request.mailbox()
-    request.partition.check_level(TASK_LABELS, "bulk operations")
-    if body.action in DECISIONS:
-        request.partition.check_level(REPAIRS, "decisions about a pause")
     _check_body(body, decode(_raw_decoder, request.payload).filter)
     need = Need(_ACTIONS[body.action].permission, mailbox.address, bool(request.owner_hash))
     if (refusal := request.refusal([need])) is not None:

@@ -3,8 +3,6 @@
 The broker cannot know which recorded steps depend on the part of the input that has changed.
 Keeping them could use a stale result, and dropping them could repeat a payment. So there is no
 default: if the task has recorded work, the request must say which steps stay.
-
-This is no field of TASK.RETRY, because an earlier broker would ignore it and run the old input.
 """
 
 from functools import partial
@@ -29,7 +27,6 @@ from broker_node.commands.request import Request
 from broker_node.commands.task_names import task_in
 from broker_node.mailbox.state.task_record import Task
 from broker_node.mailbox.writing.admission import Offer, Origin, admit, prepare
-from mq9.common.config.features import REPAIRS
 from mq9.common.config.limits import HEADERS_BYTES_MAX
 from mq9.errors import Mq9Error, error
 from mq9.protocol import headers
@@ -67,7 +64,6 @@ def handle(request: Request) -> None:
     """Reply: `{error, state, generation}`, once the new state is durable."""
     body = decode(_decoder, headers.value(request.header, RETRY_HEADER))
     partition, task_id, mailbox = request.partition, task_in(request), request.mailbox()
-    partition.check_level(REPAIRS, "corrected inputs")
     if _reply_if_repeated(request, task_id):
         return
     task = partition.tasks.get(mailbox, task_id)

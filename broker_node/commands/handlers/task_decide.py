@@ -1,8 +1,8 @@
 """TASK.DECIDE.{address}.{task}: a paused call gets the recorded outcome, or runs as a new one.
 
-This is no field of TASK.RESUME, which an earlier broker would ignore, and it needs another grant:
-a caller may resume its task, but must not choose which work is repeated. For the same reason, this
-command also waives the clean-up of an ended task.
+This is no field of TASK.RESUME, because it needs another grant: a caller may resume its task, but
+must not choose which work is repeated. For the same reason, this command also waives the clean-up
+of an ended task.
 """
 
 from functools import partial
@@ -15,7 +15,7 @@ from broker_node.commands.actors import actor_of, check_unchanged
 from broker_node.commands.handlers.task_retry import commit_once
 from broker_node.commands.request import Request
 from broker_node.commands.task_names import task_in
-from mq9.common.config.features import REPAIRS, SETTLED_CLEANUPS
+from mq9.common.config.features import SETTLED_CLEANUPS
 from mq9.errors import error
 from mq9.protocol.repairs import Decision, OperatorDecision
 from mq9.protocol.requests import decode
@@ -42,7 +42,6 @@ def handle(request: Request) -> None:
         request.partition.check_level(SETTLED_CLEANUPS, "waivers of a compensation")
         change = partial(_waive, request, task, body.if_generation)
     else:
-        request.partition.check_level(REPAIRS, "decisions about a pause")
         change = partial(_decide, request, task, body.decision, body.if_generation)
     commit_once(request, task, change)
 

@@ -8,7 +8,6 @@ from broker_node.commands.actors import check_unchanged, generation_in
 from broker_node.commands.request import Request, id_in
 from broker_node.commands.task_names import task_in
 from broker_node.mailbox.tasks.erasure import STEP_ROWS
-from mq9.common.config.features import TASK_LABELS
 from mq9.errors import NotFound, NotLoaded, error
 
 
@@ -62,11 +61,6 @@ def delete(
     if not task.record.has_ended:
         raise error("INVALID_REQUEST", reason="the task has not ended; cancel it first")
     tasks.cleanups.check_ended(mailbox, task)
-    if partition.feature_level < TASK_LABELS:  # Older brokers do not know the notes of an erasure.
-        if task.staged or task.record.cancel_after is not None:
-            raise error("UNAVAILABLE", reason="the task has just ended; retry")
-        tasks.store.delete(mailbox, task, done)
-        return
     with mailbox.backend.commit.atomic():
         has_more = tasks.erasure.step(mailbox, task)
         if request_id and partition.writer.ids.find(mailbox, request_id) is None:

@@ -14,7 +14,6 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.shared.joined_parts import Label
 from broker_node.mailbox.shared.output import Output, Part, is_text
 from broker_node.policy.checks import is_sealed_value
-from mq9.common.config.features import LIVE_OUTPUT, OUTPUT_LABELS, STEPS
 from mq9.common.config.limits import EMIT_PARTS_MAX, OUTPUT_NUMBER_MAX, TASK_EVENT_BYTES_MAX
 from mq9.errors import Forbidden, error
 from mq9.protocol.labels import REASONING, TEXT, check_label
@@ -55,9 +54,8 @@ def handle(request: Request) -> None:
     body = decode(_decoder, request.payload)
     task = id_in(request.argument)
     partition, mailbox = request.partition, request.mailbox()
-    partition.check_level(LIVE_OUTPUT, "parts of live output")
     fence, parts = parse_fence(body.fence), _parse_parts(body)
-    if body.labels is not None and partition.feature_level >= OUTPUT_LABELS:
+    if body.labels is not None:
         if len(body.labels) != len(parts):
             raise error("INVALID_REQUEST", reason="labels needs one element for each part")
         parts = [
@@ -73,8 +71,6 @@ def handle(request: Request) -> None:
     output = outputs.find(mailbox, task, attempt) or Output(attempt)
     first = max(body.first or 1, output.first)
     withdraws_parts = first > output.first
-    if withdraws_parts:
-        partition.check_level(STEPS, "withdrawn parts of live output")
     # Skip the parts that have arrived before, and those that are withdrawn already.
     first_new_number = max(output.received + 1, first)
     del parts[: max(first_new_number - body.number, 0)]

@@ -16,14 +16,13 @@ from broker_node.access.control import Need
 from broker_node.commands.cursors import decode_cursor, encode_cursor
 from broker_node.commands.gate import authorize
 from broker_node.commands.handlers.mailbox_ls import check_search, may_list
-from broker_node.commands.handlers.task_list import check_answerable, has_newer_filter, page_limit
+from broker_node.commands.handlers.task_list import check_answerable, page_limit
 from broker_node.commands.request import Request
 from broker_node.mailbox.listing import MailboxFilter, Page
 from broker_node.mailbox.reports.task_search import check_warnings, parse_states
-from mq9.common.config.features import TASK_LABELS
 from mq9.common.config.limits import TASK_FIND_MAILBOXES, TREE_PAGE_BYTES
 from mq9.common.files.exact_json import verbatim
-from mq9.errors import Mq9Error, error
+from mq9.errors import Mq9Error
 from mq9.protocol.replies import success
 from mq9.protocol.requests import TaskListRequest, decode
 
@@ -63,9 +62,7 @@ def handle(request: Request) -> None:
     else:
         check_search(request)
     cursor = decode_cursor(body.after, _Cursor())
-    if has_newer_filter(body) and request.broker.feature_level < TASK_LABELS:
-        raise error("UNAVAILABLE", reason="these filters need the newest release on all brokers")
-    check_warnings(body, request.broker.feature_level)
+    check_warnings(body)
     search = MailboxFilter(
         is_of_all=True, task_states=parse_states(body.state), has_questions=bool(body.answerable)
     )

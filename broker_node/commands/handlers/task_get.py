@@ -35,7 +35,7 @@ from broker_node.mailbox.tasks.tree import open_questions, own_node
 from broker_node.partitions.partition import Partition
 from broker_node.storage.layout import TaskRow
 from mq9.common.base.clock import Clock, shown_ms
-from mq9.common.config.features import ANSWER_RECORDS, SETTLED_CLEANUPS
+from mq9.common.config.features import SETTLED_CLEANUPS
 from mq9.common.config.limits import (
     FETCH_BYTES_MAX,
     FETCH_WAIT_MS_MAX,
@@ -230,10 +230,9 @@ def _state_fields(
         fields |= _why(request, mailbox, Task(task, record), is_receiver=is_receiver)
         if body.details:
             fields |= _details(request, mailbox, Task(task, record), is_receiver=is_receiver)
-    # Clients learn from this field whether the cluster enforces approvers.
-    is_probe = body.answers and request.partition.feature_level >= ANSWER_RECORDS
     has_answers = record.answers or record.descendant_answers
-    if is_probe or (has_answers and (body.why or body.details)):
+    # Clients learn from this field that the broker enforces approvers, so it can be empty.
+    if body.answers or (has_answers and (body.why or body.details)):
         fields["answers"] = [each.fields() for each in read_answers(mailbox, task)]
     if body.expiry:
         fields["expires_ms"] = _expires_ms(mailbox, record, request.partition.clock)

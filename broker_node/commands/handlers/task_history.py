@@ -19,7 +19,6 @@ from broker_node.mailbox.context.entries import HistoryRequest, NewEntry, Remote
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.state.task_record import Task
 from broker_node.partitions.partition import Partition
-from mq9.common.config.features import CONVERSATIONS, REMOTE_TASKS, SEALED_COPIES
 from mq9.common.config.limits import PAYLOAD_BYTES_HARD_MAX, STEP_PAGE_MAX
 from mq9.errors import Mq9Error, RequestError, error
 from mq9.protocol import headers
@@ -54,16 +53,11 @@ def handle(request: Request) -> None:
     if is_sealed is None:
         request.respond(success())  # The task is not part of a conversation.
         return
-    is_remote = partition.transfers.is_remote(task.record.opening.session)
-    if partition.feature_level < (REMOTE_TASKS if is_remote else CONVERSATIONS):
-        request.respond(success(unsupported=True))
-        return
     if not partition.tasks.sessions.may_copy(mailbox, task):
         raise error(
             "FORBIDDEN", reason="the caller of the task has lost its grant for the conversation"
         )
     if body.of_task or body.drop:
-        partition.check_level(SEALED_COPIES, "replaced conversation entries")
         if not is_sealed:
             raise error("INVALID_REQUEST", reason="of_task and drop are only for sealed tasks")
         if body.of_task and not is_task_id(body.of_task.encode()):
@@ -125,7 +119,7 @@ def _read(
         after,
         submitted_ms=task.record.created_ms,
         actor=request.actor,
-        names_tasks=is_sealed and partition.feature_level >= SEALED_COPIES,
+        names_tasks=is_sealed,
         drop=tuple(body.drop or ()),
     )
     partition.entries.read(mailbox, wanted, request.finish)

@@ -22,7 +22,6 @@ from broker_node.mailbox.tasks.redaction import redacted_record
 from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.partitions.partition import Partition
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import ANSWER_RECORDS
 from mq9.common.config.limits import INPUT_PREVIEW_CHARS, TASK_LIST_CHUNKS, TREE_PAGE_BYTES
 from mq9.errors import error
 from mq9.protocol.headers import is_sealed, object_in
@@ -55,8 +54,6 @@ def handle(request: Request) -> None:
 
 def check_answerable(request: Request, body: TaskListRequest) -> Author:
     """Return the user of a request with `answerable`. Raises an Mq9Error if it is not valid."""
-    if request.broker.feature_level < ANSWER_RECORDS:
-        raise error("UNAVAILABLE", reason="answerable needs the newest release on all brokers")
     others = [name for name in TaskFilter.__struct_fields__ if name != "id"]
     if any(getattr(body, name) is not None for name in others):
         raise error("INVALID_REQUEST", reason="answerable permits no other filter than id")
@@ -110,8 +107,8 @@ def page_limit(body: TaskListRequest) -> int:
     return bounded("limit", body.limit, _PAGE_DEFAULT, 1, _PAGE_MAX)
 
 
-def has_newer_filter(body: TaskListRequest) -> bool:
-    """Return whether the body has a filter that a broker below feature level 8 would ignore."""
+def _has_confirmed_filter(body: TaskListRequest) -> bool:
+    """Return whether the body has a filter for which clients expect `filtered` in the reply."""
     return any(
         each is not None
         for each in (body.msg_id, body.tags, body.waiting, body.error, body.error_group)
@@ -134,8 +131,8 @@ def _list(request: Request, mailbox: Mailbox, body: TaskListRequest, search: Tas
     fields: dict[str, object] = {"tasks": sorted(found, key=itemgetter("updated_ms"), reverse=True)}
     if not search.has_ended:
         fields["next"] = base64.urlsafe_b64encode(search.position).decode()
-    if has_newer_filter(body):
-        fields["filtered"] = True  # This tells the client that the broker knows these filters.
+    if _has_confirmed_filter(body):
+        fields["filtered"] = True
     request.respond(success(**fields))
 
 

@@ -5,13 +5,11 @@ from functools import partial
 from broker_node.commands.delays import parse_move
 from broker_node.commands.request import Request
 from broker_node.commands.task_names import task_in
-from mq9.common.config.features import DELAY_IDS
 
 
 def handle(request: Request) -> None:
     """Reply: `{error, due_ms}`, once the change is durable."""
     task, mailbox = task_in(request), request.mailbox()
-    request.partition.check_level(DELAY_IDS, "delayed tasks")
     due_ms, reply = parse_move(request)
     request.partition.tasks.postpone(mailbox, task, due_ms, partial(request.finish, reply=reply))
     request.record(reply)

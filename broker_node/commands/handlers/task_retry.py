@@ -27,7 +27,6 @@ from broker_node.mailbox.tasks.steps import may_have_answer, number_of, read_ste
 from broker_node.mailbox.tasks.undone_steps import UndoneSteps
 from broker_node.mailbox.writing.admission import NewMessage, Offer, Origin, admit
 from broker_node.storage.object_rows import ObjectRow, message_link_key
-from mq9.common.config.features import RESUMED_TASKS, STEPS, SUBTASKS
 from mq9.common.config.limits import SCAN_ROW_BYTES, STEP_PAGE_MAX
 from mq9.errors import error
 from mq9.protocol.headers import object_in
@@ -82,7 +81,6 @@ def handle(request: Request) -> None:
     """Reply: `{error, state, generation}`, once the new state is durable."""
     body = decode(_decoder, request.payload)
     task = task_in(request)
-    request.partition.check_level(SUBTASKS, "tasks that run again")
     found = request.partition.tasks.store.find(request.mailbox(), task)
     if found is not None and found.record.quarantine:
         commit_once(request, task, partial(_release, request, task, body.if_generation))
@@ -104,7 +102,6 @@ def _release(request: Request, task_id: bytes, if_generation: int | None, done: 
 def retry_and_reply(request: Request, task: bytes, plan: RetryPlan) -> None:
     """Find the step at which the task begins, retry it, and end the request."""
     if plan.from_step:
-        request.partition.check_level(STEPS, "steps")
         scan = _search_and_commit(request, task, plan, plan.from_step)
         request.partition.run_scan(request, request.mailbox(), scan)
     else:
@@ -257,7 +254,6 @@ def _stage(
     check_retry(task, plan.if_generation)
     check_rerun(mailbox, task)
     if task.record.task_group:
-        partition.check_level(RESUMED_TASKS, "retries in task groups")
         tasks.groups.check_rerun(mailbox, task)
     first_dropped = _first_dropped(task, plan.from_step, found)
     _check_cleanups(request, task, first_dropped, found.undone or UndoneSteps())
@@ -269,7 +265,7 @@ def _stage(
         _store_corrected_input(request, task, corrected)
     place = options.tier, mailbox.last_id
     # This applies even to a task without steps, which still needs new keys and new subtasks.
-    if first_dropped != _KEEP_ALL and partition.feature_level >= STEPS:
+    if first_dropped != _KEEP_ALL:
         drop_steps(mailbox, task.record.ensure_log(), first_dropped, partition.clock.wall_ms())
         task.record.use_new_keys()
     if corrected is not None and (log := task.record.log) is not None:

@@ -18,7 +18,6 @@ from broker_node.mailbox.tasks.overdraft import check_task_capacity
 from broker_node.mailbox.tasks.signals import digest_of_id, find_signal
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
 from broker_node.policy.checks import is_sealed_value
-from mq9.common.config.features import STEPS
 from mq9.common.config.limits import TASK_EVENT_BYTES_MAX
 from mq9.errors import error
 from mq9.protocol.headers import is_sealed
@@ -52,7 +51,6 @@ def handle(request: Request) -> None:
     body = decode(_decoder, request.payload)
     partition, task_id, mailbox = request.partition, task_in(request), request.mailbox()
     audit_first_message(request, task_id)
-    partition.check_level(STEPS, "signals")
     signal = parse_signal(request, body, request.request_id())
     # The task's first message must be visible, because it shows whether the task is sealed.
     partition.run_when_visible(

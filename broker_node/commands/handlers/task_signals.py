@@ -14,7 +14,6 @@ from broker_node.mailbox.state.task_watch import TaskWatch
 from broker_node.mailbox.tasks.signals import read_signals
 from broker_node.mailbox.tasks.step_log import NUMBER_MAX
 from mq9.common.base.clock import shown_ms
-from mq9.common.config.features import STEPS
 from mq9.common.config.limits import FETCH_WAIT_MS_MAX, SCAN_ROW_BYTES
 from mq9.errors import Mq9Error
 from mq9.protocol.replies import success
@@ -37,7 +36,6 @@ def handle(request: Request) -> None:
     """Reply: `{error, signals, next, now_ms, more?}`."""
     body = decode(_decoder, request.payload)
     partition, task, mailbox = request.partition, task_in(request), request.mailbox()
-    partition.check_level(STEPS, "signals")
     wait_ms = bounded("max_wait_ms", body.max_wait_ms, 0, 0, FETCH_WAIT_MS_MAX)
     after = bounded("after", body.after, 0, 0, NUMBER_MAX)
 

@@ -14,7 +14,6 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.step_log import JOURNAL_FORMAT, NUMBER_MAX
 from broker_node.mailbox.tasks.steps import read_steps, shown_steps, without_decisions
 from mq9.common.base.clock import shown_ms
-from mq9.common.config.features import JOURNALS, STEPS
 from mq9.common.config.limits import SCAN_ROW_BYTES, STEP_PAGE_MAX
 from mq9.protocol.replies import success
 from mq9.protocol.requests import bounded, decode
@@ -39,7 +38,6 @@ def handle(request: Request) -> None:
     """Reply: `{error, steps, count, now_ms, round, retried_at, next?}`."""
     body = decode(_decoder, request.payload)
     partition, task, mailbox = request.partition, task_in(request), request.mailbox()
-    partition.check_level(STEPS, "steps")
     run = partial(partition.run_scan, request, mailbox, _reply(request, mailbox, task, body))
     partition.run_after_task(mailbox, task, run, request.fail)
 
@@ -63,9 +61,8 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskStepsReque
         "now_ms": shown_ms(clock, clock.wall_ms()),
         "round": log.round,
         "retried_at": log.retried_at,
+        "journal": JOURNAL_FORMAT,
     }
-    if request.partition.feature_level >= JOURNALS:
-        fields["journal"] = JOURNAL_FORMAT
     if log.has_corrected_input:
         fields["corrected"] = True
     if log.corrected_at:

@@ -27,7 +27,6 @@ from broker_node.mailbox.tasks.redaction import redacted_tool_result
 from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.mailbox.tasks.tree import open_questions, question_fields, read_node
 from broker_node.storage.layout import TaskRow
-from mq9.common.config.features import LIVE_OUTPUT
 from mq9.common.config.limits import FETCH_WAIT_MS_MAX, SCAN_ROW_BYTES, TREE_PAGE_BYTES
 from mq9.errors import Mq9Error, error
 from mq9.protocol.replies import success
@@ -75,7 +74,6 @@ def handle(request: Request) -> None:
     body = decode(_decoder, request.payload)
     task = task_in(request)
     partition, mailbox = request.partition, request.mailbox()
-    partition.check_level(LIVE_OUTPUT, "parts of live output")
     wait_ms = bounded("max_wait_ms", body.max_wait_ms, 0, 0, FETCH_WAIT_MS_MAX)
     reader = _StreamReader(request, mailbox, task, _parse_cursor(body.after), body)
     partition.run_after_task(mailbox, task, partial(reader.wait, wait_ms), request.fail)

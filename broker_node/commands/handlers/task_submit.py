@@ -28,7 +28,6 @@ from broker_node.mailbox.state.task_record import Task
 from broker_node.mailbox.tasks.overdraft import check_task_capacity
 from broker_node.mailbox.tasks.tree import latest_node, node_id, node_name
 from broker_node.mailbox.writing.admission import NewMessage, Offer, Origin
-from mq9.common.config.features import REMOTE_TASKS, SUBTASKS
 from mq9.common.config.limits import KEY_BYTES_MAX
 from mq9.errors import Mq9Error, error
 from mq9.protocol.address import split_token
@@ -61,8 +60,7 @@ _decoder: Final = msgspec.json.Decoder(TaskSubmitRequest)
 def handle(request: Request) -> None:
     """Reply: `{error, task, mail_address, node, duplicate?}`, once the child is stored."""
     body = decode(_decoder, request.payload)
-    partition, mailbox, [item] = request.partition, request.mailbox(), body.sends
-    partition.check_level(SUBTASKS, "subtasks")
+    mailbox, [item] = request.mailbox(), body.sends
     address = split_token(item.to.encode())[0]
     if not (parse_fence(body.fence) and 0 < len(body.key.encode()) <= KEY_BYTES_MAX):
         raise error(
@@ -70,8 +68,6 @@ def handle(request: Request) -> None:
             reason="a subtask needs the fence of its parent, "
             f"and a key of 1 to {KEY_BYTES_MAX} bytes",
         )
-    if partition.transfers.is_remote(address):
-        partition.check_level(REMOTE_TASKS, "subtasks in another cluster")
 
     is_routed = is_for_capability(item)
     parent_id = id_in(request.argument)

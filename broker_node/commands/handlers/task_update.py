@@ -33,16 +33,6 @@ from broker_node.mailbox.tasks.steps import parse_step
 from broker_node.mailbox.tasks.update_terms import TaskUpdate
 from broker_node.storage.object_rows import ObjectLink
 from mq9.common.base.clock import shown_ms
-from mq9.common.config.features import (
-    ANSWER_RECORDS,
-    JOURNALS,
-    QUESTION_SCHEMAS,
-    REPAIRS,
-    SEALED_COPIES,
-    STEPS,
-    SUBTASKS,
-    TASK_LABELS,
-)
 from mq9.common.config.limits import (
     PAUSE_CALL_CHARS_MAX,
     PAUSE_TEXT_BYTES_MAX,
@@ -69,14 +59,12 @@ _STATES: Final = {state.value: state for state in TaskState}
 def handle(request: Request) -> None:
     """Reply: `{error, state, generation, last_step?, now_ms?}`, once the change is durable."""
     body = decode(task_update_decoder, request.payload)
-    partition = request.partition
     task = id_in(request.argument)
     if not is_task_id(task):
         raise error(
             "INVALID_REQUEST", reason="the id of a task has 1 to 64 letters, digits, '-' and '_'"
         )
     mailbox = request.mailbox()
-    partition.check_tasks()
     if body.stopping is not None:
         _hold_cleanup(request, body, mailbox, task)
     elif request.header and may_name_files(request.header):
@@ -130,13 +118,13 @@ def _commit(
     partition, update = request.partition, _parse_update(request, body, mailbox)
     update.files = files
     _add_question(request, body, update)
-    if body.traceback and update.fence and partition.feature_level >= SUBTASKS:
+    if body.traceback and update.fence:
         update.traceback = short_traceback(body.traceback)
     if body.steps is not None or body.wait is not None:
         _add_steps_and_wait(request, body, update)
-    if (body.pause or body.free or body.question_key) and partition.feature_level >= JOURNALS:
-        _add_journal_fields(request, body, update)
-    _add_running_steps(request, body, update)
+    if body.pause or body.free or body.question_key:
+        _add_journal_fields(body, update)
+    _add_running_steps(body, update)
     update.link, beginning = _link_of(request, mailbox, task, update)
 
     if request.broker.access.checks is not None:
@@ -159,30 +147,18 @@ def _commit(
 def _add_question(request: Request, body: TaskUpdateRequest, update: TaskUpdate) -> None:
     if body.ask is None:
         return
-    partition = request.partition
     if update.state not in ASKING:
         raise error("INVALID_REQUEST", reason="ask needs the state input-required or auth-required")
-    partition.check_level(SUBTASKS, "questions with choices, a type or a deadline")
-    if partition.feature_level < SEALED_COPIES:
-        body.ask.sealed = None
-    if partition.feature_level < QUESTION_SCHEMAS:
-        body.ask.schema = None
-    if body.ask.approvers is not None:
-        partition.check_level(ANSWER_RECORDS, "questions with approvers")
-    if partition.feature_level < ANSWER_RECORDS:
-        body.ask.refusal = None
-    update.ask = parse_ask(body.ask, partition.clock.wall_ms())
+    update.ask = parse_ask(body.ask, request.partition.clock.wall_ms())
 
 
 def _add_steps_and_wait(request: Request, body: TaskUpdateRequest, update: TaskUpdate) -> None:
     clock = request.partition.clock
-    request.partition.check_level(STEPS, "steps and waits")
     if not update.fence:
         raise error("INVALID_REQUEST", reason="steps and wait need the fence of a worker")
     if len(body.steps or ()) > STEPS_MAX:
         raise error("INVALID_REQUEST", reason=f"more than {STEPS_MAX} steps in one request")
-    level = request.partition.feature_level
-    update.steps = [parse_step(item, clock, level) for item in body.steps or ()]
+    update.steps = [parse_step(item, clock) for item in body.steps or ()]
     if body.wait is None:
         return
     if update.state in ENDED:
@@ -191,14 +167,14 @@ def _add_steps_and_wait(request: Request, body: TaskUpdateRequest, update: TaskU
     update.signals_after = body.wait.signals_after or 0
 
 
-def _add_running_steps(request: Request, body: TaskUpdateRequest, update: TaskUpdate) -> None:
-    if body.running is not None and update.fence and request.partition.feature_level >= TASK_LABELS:
+def _add_running_steps(body: TaskUpdateRequest, update: TaskUpdate) -> None:
+    if body.running is not None and update.fence:
         update.running = tuple(body.running[:RUNNING_STEPS_MAX])
         for name in update.running:
             check_name(name, "the name of a running step")
 
 
-def _add_journal_fields(request: Request, body: TaskUpdateRequest, update: TaskUpdate) -> None:
+def _add_journal_fields(body: TaskUpdateRequest, update: TaskUpdate) -> None:
     """Add `question_key`, `free` and `pause` to the update."""
     if not update.fence:
         raise error(
@@ -216,7 +192,7 @@ def _add_journal_fields(request: Request, body: TaskUpdateRequest, update: TaskU
     if body.pause is not None:
         if update.state or update.wait:
             raise error("INVALID_REQUEST", reason="pause excludes state and wait")
-        update.pause = _parse_pause(request, body.pause, is_raised=body.raised)
+        update.pause = _parse_pause(body.pause, is_raised=body.raised)
         update.reason = _reason_for(update.pause)
 
 
@@ -224,7 +200,7 @@ def _reason_for(pause: Pause) -> str:
     return f"paused: {short_reason(pause.reason)}"
 
 
-def _parse_pause(request: Request, given: PauseRequest, *, is_raised: bool | None) -> Pause:
+def _parse_pause(given: PauseRequest, *, is_raised: bool | None) -> Pause:
     call = given.call or ""
     if not call.isascii() or len(call) > PAUSE_CALL_CHARS_MAX:
         raise error(
@@ -235,9 +211,7 @@ def _parse_pause(request: Request, given: PauseRequest, *, is_raised: bool | Non
         short_reason(text or "", PAUSE_TEXT_BYTES_MAX)
         for text in (given.reason, given.expected, given.actual)
     )
-    # During a rolling upgrade, the task pauses without the token, as on an earlier broker.
-    can_store_call = request.partition.feature_level >= REPAIRS
-    return Pause(reason, expected, actual, call if can_store_call else "", is_raised)
+    return Pause(reason, expected, actual, call, is_raised)
 
 
 def _screen(screening: TaskScreening, update: TaskUpdate) -> None:
@@ -272,7 +246,7 @@ def _screen(screening: TaskScreening, update: TaskUpdate) -> None:
 
 
 def _parse_update(request: Request, body: TaskUpdateRequest, mailbox: Mailbox) -> TaskUpdate:
-    """Return the update with the fields that every feature level has."""
+    """Return the update with its basic fields."""
     fence = parse_fence(body.fence)
     # A worker proves its right with its fencing token. Anybody else names the generation that it
     # has seen. A request must have exactly one of them.
@@ -336,11 +310,10 @@ def _reply_with_steps(
     fields: dict[str, object] = {
         "last_step": record.log.last,
         "now_ms": shown_ms(clock, clock.wall_ms()),
+        "journal": JOURNAL_FORMAT,
     }
     if tasks:
         fields["tasks"] = tasks
-    if request.partition.feature_level >= JOURNALS:
-        fields["journal"] = JOURNAL_FORMAT
     if mailbox.definition.pause:
         fields.update(pause_notice(mailbox, clock))
     request.respond(success(state=record.state, generation=record.generation, **fields))

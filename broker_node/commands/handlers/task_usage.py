@@ -6,7 +6,6 @@ import msgspec
 
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.tasks.claims import stored_calls
-from mq9.common.config.features import CONVERSATIONS
 from mq9.errors import Mq9Error
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode, parse_fence
@@ -24,13 +23,10 @@ _decoder: Final = msgspec.json.Decoder(UsageRequest)
 
 
 def handle(request: Request) -> None:
-    """Reply: `{error, usage, stored_calls}`, or `{error, unsupported}`."""
+    """Reply: `{error, usage, stored_calls}`."""
     mailbox, partition, task_id = request.mailbox(), request.partition, id_in(request.argument)
     body = decode(_decoder, request.payload)
     partition.tasks.check_fence(mailbox, task_id, parse_fence(body.fence))
-    if partition.feature_level < CONVERSATIONS:
-        request.respond(success(unsupported=True))
-        return
     task = partition.tasks.get(mailbox, task_id)
 
     def on_usage(failure: Mq9Error | None, usages: list[Usage]) -> None:

@@ -2,7 +2,6 @@
 
 from broker_node.commands.content import screen_reason
 from broker_node.commands.request import Request, id_in
-from mq9.common.config.features import TASK_GROUPS
 from mq9.protocol.reason import short_reason
 from mq9.protocol.requests import decode, task_cancel_decoder
 
@@ -14,7 +13,6 @@ def handle(request: Request) -> None:
     """
     body = decode(task_cancel_decoder, request.payload)
     group, mailbox = id_in(request.argument), request.mailbox()
-    request.partition.check_level(TASK_GROUPS, "task groups")
     reason = screen_reason(request, mailbox, short_reason(body.reason or ""))
     request.partition.tasks.groups.cancel(mailbox, group, reason, request.finish)
     request.record()

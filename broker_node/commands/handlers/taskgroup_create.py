@@ -10,7 +10,7 @@ import msgspec
 
 from broker_node.commands.request import Request
 from broker_node.mailbox.tasks.task_groups import Batch
-from mq9.common.config.features import INPUT_DIGESTS, TASK_GROUPS
+from mq9.common.config.features import INPUT_DIGESTS
 from mq9.common.config.limits import TASK_GROUP_TASKS_MAX
 from mq9.errors import error
 from mq9.protocol.input_digest import read_digests
@@ -38,7 +38,6 @@ def handle(request: Request) -> None:
             "INVALID_REQUEST", reason=f"a task group has 1 to {TASK_GROUP_TASKS_MAX} tasks (count)"
         )
     mailbox = request.mailbox()
-    request.partition.check_level(TASK_GROUPS, "task groups")
     batch = Batch(count, _digests_in(request, body), uses_existing=bool(body.use_existing))
     group, is_duplicate = request.partition.tasks.groups.create(
         mailbox, request.request_id(), batch, request.account.name

@@ -20,7 +20,6 @@ from broker_node.mailbox.state.task_watch import TaskWatch
 from broker_node.mailbox.tasks.task_groups import GroupRecord, Question, watch_key
 from broker_node.mailbox.tasks.tree import question_fields, read_descendant
 from broker_node.storage.layout import TaskGroupRow
-from mq9.common.config.features import GROUP_QUESTIONS, TASK_GROUPS
 from mq9.common.config.limits import (
     FETCH_WAIT_MS_MAX,
     TASK_GROUP_PAGE_MAX,
@@ -74,7 +73,6 @@ def handle(request: Request) -> None:
     body = decode(_requests, request.payload)
     partition, groups = request.partition, request.partition.tasks.groups
     group, mailbox = id_in(request.argument), request.mailbox()
-    partition.check_level(TASK_GROUPS, "task groups")
     wait_ms = bounded("max_wait_ms", body.max_wait_ms, 0, 0, FETCH_WAIT_MS_MAX)
     after = bounded("after", body.after, 0, 0, _POSITION_MAX)
     questions_after = None
@@ -83,7 +81,6 @@ def handle(request: Request) -> None:
     limit = bounded("limit", body.limit, _PAGE_DEFAULT, 0, TASK_GROUP_PAGE_MAX)
     page = _Page(after, limit, questions_after, bool(body.subtasks))
     if questions_after is not None:
-        partition.check_level(GROUP_QUESTIONS, "questions of task groups")
         groups.list_older_questions(mailbox, group)
 
     def has_news() -> bool:

@@ -24,7 +24,6 @@ from broker_node.registry.clients import Registrant
 from broker_node.storage.layout import slot_of
 from mq9.access.tenants import check_name, tenant_with_mail_of
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import TENANT_STATE
 from mq9.common.config.limits import TENANT_REMOVALS_MAX
 from mq9.errors import Mq9Error, error
 from mq9.protocol.agent_names import dead_letter_address, hashed_address
@@ -59,9 +58,6 @@ def handle(request: Request) -> None:
             "FORBIDDEN",
             reason="tenants need access control; docs/run/access.md explains how to turn it on",
         )
-    # During an upgrade, reply as the older brokers of this cluster do.
-    if request.broker.feature_level < TENANT_STATE:
-        raise error("UNKNOWN_COMMAND", subject=request.subject.decode())
     body = decode(_decoder, request.payload)
     if check_name(body.name) not in policy.tenants and body.remove:
         raise error("INVALID_REQUEST", reason=f"there is no tenant {body.name}")

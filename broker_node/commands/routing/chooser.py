@@ -37,8 +37,6 @@ from broker_node.mailbox.shared.survey import Load
 from broker_node.mailbox.tasks.labels import is_chosen
 from broker_node.registry.fit.query import FITS, LESS_FIT, Candidate, Fit, FitQuery
 from broker_node.registry.visibility import PUBLIC
-from mq9.common.config import editions
-from mq9.common.config.features import ROUTING, SUCCESSORS
 from mq9.common.config.limits import ALTERNATIVES_MAX, ROUTING_COMPARED_MAX, TASK_DEDUP_WINDOW_S
 from mq9.errors import RETRY_AFTER, CapacityError, Forbidden, Mq9Error, error, from_reply
 from mq9.protocol.priority import NAMES
@@ -74,16 +72,10 @@ class AgentChooser:
     ) -> None:
         """Prepare the search for an agent.
 
-        Raises FORBIDDEN if the client may find no agents, or UNAVAILABLE during an upgrade.
+        Raises FORBIDDEN if the client may find no agents.
         """
         broker = self._broker = request.broker
         self.access = request.access
-        self.has_pins = broker.feature_level >= ROUTING
-        if need.route_id and not self.has_pins:
-            raise error(
-                "UNAVAILABLE",
-                reason="files and batches for a capability need the newest release on all brokers",
-            )
         self._need, self._purpose = need, purpose
         options = need.options
         stable_seed = (options.session or options.idempotency_id).hex()
@@ -101,8 +93,7 @@ class AgentChooser:
         given_id = need.route_id or options.idempotency_id
         if given_id and purpose is not Purpose.DRY_RUN:
             self._id = id_owner(request.author) + given_id
-            if self.has_pins:
-                self._pin = pin_name(need.names.tenant, self._id, need.digest)
+            self._pin = pin_name(need.names.tenant, self._id, need.digest)
         # If the caller has chosen a msg_id for its task, the pin lasts as long as the task has it.
         self._identity = b""
         if options.task and is_chosen(options.idempotency_id):
@@ -143,17 +134,6 @@ class AgentChooser:
         if not self._pin:
             return True
         return bool(await ask_pin(self._broker, Withdraw(self._pin, self._holder), bool))
-
-    def alternatives(self, choice: RoutingChoice) -> list[str]:
-        """Return the equally fit mailboxes, for a cluster that cannot route a task again."""
-        verdicts = [Verdict.EQUALLY_FIT]
-        if self._need.waits_for_offline:
-            verdicts.append(Verdict.OFFLINE)
-        routing = choice.routing
-        mailboxes = dict.fromkeys(  # Several agents can share a mailbox.
-            each.mail_address for each in routing.candidates if each.verdict in verdicts
-        )
-        return [each for each in mailboxes if each != routing.mail_address and self._may_send(each)]
 
     async def _claim(self, proposal: RoutingChoice | None) -> RoutingChoice | None:
         """Return the choice in the request's pin, which becomes `proposal` if there is none yet."""
@@ -214,25 +194,16 @@ class AgentChooser:
             candidates=(first, *shown.values())[: ALTERNATIVES_MAX + 1],
             judge=fit.judgement,
         )
-        is_recorded = self._broker.feature_level >= SUCCESSORS
-        evidence = fit.record_of(chosen.name) if is_recorded else None
+        evidence = fit.record_of(chosen.name)
         return RoutingChoice(routing, self._conversation, fit.is_ordered, evidence=evidence)
 
     def succession(self) -> Succession:
         """Return the searches for this request, with the rights of its client."""
         return Succession(self._search, self._query, waits_for_offline=self._need.waits_for_offline)
 
-    async def find_fit(self) -> Fit:
-        """Return the agents that fit, or those that inherit their work in the broker's edition."""
-        if editions.has(editions.SAME_JOB, self._broker.settings.edition):
-            return await self.succession().find_fit()
-        return await self.succession().best_remaining()
-
     async def _survey(self) -> Fit:
         """Find the agents that fit, read their loads, and check that the conversation exists."""
         fit = await self._find_served()
-        if not self.has_pins:
-            return fit
         permitted = [each for each in fit.fitting if self._may_send(each.mailbox)]
         if len(permitted) > ROUTING_COMPARED_MAX and not fit.is_ordered:
             # Compare a random sample, in which available agents come first, and then recent ones.
@@ -257,7 +228,7 @@ class AgentChooser:
         return fit
 
     async def _find_served(self) -> Fit:
-        fit = await self.find_fit()
+        fit = await self.succession().find_fit()
         if fit.fitting or not fit.unserved:
             return fit
         if self._purpose is Purpose.DRY_RUN or self._need.waits_for_offline:
@@ -265,7 +236,7 @@ class AgentChooser:
             self._query = replace(self._query, with_unserved=True)
         else:
             await wait(self._broker.hooks.call_later, _FIRST_FETCH_S)
-        return await self.find_fit()
+        return await self.succession().find_fit()
 
     async def _search(self, query: FitQuery) -> Fit:
         fit: Fit = await wait(self._broker.judge.fit, query, self._need.names)

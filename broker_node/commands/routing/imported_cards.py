@@ -26,8 +26,6 @@ from broker_node.commands.routing.leaders import read_loads
 from broker_node.mailbox.shared.survey import Load
 from broker_node.registry.fit.query import NEAREST_MAX, Candidate, Fit, FitQuery, OnFit
 from broker_node.registry.fit.verdicts import may_be_confident
-from mq9.common.config import editions
-from mq9.common.config.features import IMPORTED_CARDS
 from mq9.errors import Mq9Error
 
 # For served cards behind unserved ones. This limits the cost of a request in a large catalog.
@@ -49,9 +47,7 @@ def fit_among_served(broker: Broker, query: FitQuery, done: OnFit) -> None:
         else:
             done(None, result)
 
-    has_rule = editions.has(editions.SERVED_CARDS, broker.settings.edition)
-    counts_all = query.with_unserved or not has_rule or broker.feature_level < IMPORTED_CARDS
-    broker.agents.fit(query, done if counts_all else on_fit)
+    broker.agents.fit(query, done if query.with_unserved else on_fit)
 
 
 async def _without_unserved(broker: Broker, query: FitQuery, first: Fit) -> Fit:

@@ -23,7 +23,6 @@ from broker_node.commands.routing.need import (
 from broker_node.commands.send_items import headers_block, payload_bytes
 from broker_node.mailbox.model import RoutingChoice
 from broker_node.mailbox.writing.admission import check_item
-from mq9.common.config.features import REROUTING, ROUTING
 from mq9.errors import Mq9Error, error
 from mq9.protocol.headers import value
 from mq9.protocol.requests import SendItem
@@ -44,7 +43,6 @@ class RoutedItem(SendItem):
 
 def need_of(request: Request, item: SendItem) -> AgentNeed:
     """Return what an item says about the agent that it needs. Raises an Mq9Error."""
-    request.partition.check_level(ROUTING, "subtasks and `sends` for a capability")
     header = headers_block(item.headers)
     names = request.broker.access.names_of(value(header, TENANT).decode())
     return parse_need(header, names, payload_bytes(item))
@@ -104,8 +102,7 @@ class ItemRouter:
         chooser = AgentChooser(self._request, need)
         self._choosers.append(chooser)
         choice = await chooser.choose()
-        if self._request.broker.feature_level >= REROUTING:
-            choice = replace(choice, request=need.route_request(may_move_early=False))
+        choice = replace(choice, request=need.route_request(may_move_early=False))
         return addressed(self._request, item, choice.routing.mail_address, choice)
 
     def _on_routed(self, failure: Mq9Error | None) -> None:

@@ -4,7 +4,7 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
-from broker_node.mailbox.model import Requirement, RouteRequest
+from broker_node.mailbox.model import RouteRequest
 from broker_node.mailbox.routing.pins import digest
 from broker_node.registry.fit.query import FitQuery
 from broker_node.registry.requests import parse_discover
@@ -44,18 +44,6 @@ class AgentNeed(NamedTuple):
     names: Names
     options: SendOptions
     size_bytes: int
-
-    @property
-    def requirement(self) -> Requirement:
-        """What a task keeps for its fixed alternatives, in a cluster that cannot route it again."""
-        query = self.query
-        return Requirement(
-            query.text,
-            owner=query.owner,
-            verified=query.verified,
-            tags=query.tags,
-            may_be_offline=self.waits_for_offline,
-        )
 
     def route_request(self, *, may_move_early: bool) -> RouteRequest:
         """Return what a task keeps so that it can be routed again."""

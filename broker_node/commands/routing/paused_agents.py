@@ -14,12 +14,10 @@ from msgspec.structs import replace
 from broker_node.base.coroutines import gather, spawn
 from broker_node.commands.request import Broker, Permission, Request
 from broker_node.commands.routing.leaders import read_load, read_loads
-from broker_node.mailbox.model import DeliveryPause
 from broker_node.mailbox.reports.description import pause_fields
 from broker_node.mailbox.reports.load import LoadQuery
 from broker_node.mailbox.shared.survey import Load
 from broker_node.registry.fit.query import FITS, LESS_FIT, Candidate, Fit
-from mq9.common.config.features import DELIVERY_PAUSES
 from mq9.common.config.limits import ROUTING_COMPARED_MAX
 from mq9.errors import Mq9Error
 
@@ -32,7 +30,7 @@ async def with_paused_agents(broker: Broker, fit: Fit, *, has_conversation: bool
     if not has_conversation and any(each.is_available for each in fit.fitting):
         return fit
     offline = list(filter(_is_only_offline, fit.candidates))[:ROUTING_COMPARED_MAX]
-    if not offline or broker.feature_level < DELIVERY_PAUSES:
+    if not offline:
         return fit
     loads = await read_loads(broker, [each.mailbox for each in offline], b"")
     paused = {each.name for each in offline if loads[each.mailbox].is_paused}
@@ -94,10 +92,10 @@ def _read_pause(broker: Broker, address: bytes, done: Callable[[Load | None], No
 def _fields_for(request: Request, address: bytes, load: Load | None) -> dict[str, Any]:
     if load is None or (load.refusal is not None and not load.exists):
         return {"pause_unknown": True}
-    if not load.is_paused:
+    pause = load.pause
+    if pause is None:
         return {}
     clock, access = request.broker.clock, request.client.access
-    pause = load.pause or DeliveryPause(clock.wall_ms())  # An older leader sends no details.
     may_use_mailbox = access is None or any(
         access.decide(each, address).is_permitted for each in Permission
     )

@@ -22,7 +22,6 @@ from broker_node.commands.registrants import is_temporary
 from broker_node.commands.request import Request
 from broker_node.registry.records import EXCLUDED
 from broker_node.registry.requests import AgentBody, parse_agent
-from mq9.common.config.features import DECLARATIONS
 from mq9.errors import Mq9Error, RequestError, error, from_reply
 from mq9.protocol.agent_names import REPLACES_HEADER
 from mq9.protocol.headers import value
@@ -35,7 +34,7 @@ class Replacement:
     """The declaration of one REGISTER. Without the header, its methods just continue."""
 
     def __init__(self, request: Request, new: AgentBody) -> None:
-        """Read the header. Raises INVALID_HEADER, or UNAVAILABLE during an upgrade."""
+        """Read the header. Raises INVALID_HEADER."""
         self._request = request
         self._new = new
         self._old = _declared_in(request, new)
@@ -111,7 +110,6 @@ def _declared_in(request: Request, new: AgentBody) -> AgentBody | None:
     text = value(request.header, REPLACES_HEADER)
     if not text:
         return None
-    request.partition.check_level(DECLARATIONS, "agents that replace others")
     try:
         old = parse_agent(text, name_only=True)
     except RequestError:

@@ -14,8 +14,6 @@ from broker_node.commands.routing.need import AgentNeed
 from broker_node.mailbox.routing.pins import Stay
 from broker_node.mailbox.shared.survey import AgentPresence, Load, RerouteQuery, Survey
 from broker_node.registry.fit.query import Fit, FitQuery
-from mq9.common.config import editions
-from mq9.common.config.features import REROUTING
 from mq9.common.config.limits import ROUTING_COMPARED_MAX
 from mq9.errors import Forbidden, Mq9Error
 from mq9.protocol.options import NO_OPTIONS
@@ -29,8 +27,8 @@ class RegistryScout:
 
     async def presence(self, question: RerouteQuery) -> AgentPresence:
         """Return whether the task's agent is registered, and for how long it has been absent."""
-        # An older leader does not send the card. An alternative that the caller has named has none.
-        if self._broker.feature_level < REROUTING or not question.agent:
+        # An alternative that the caller has named has no card.
+        if not question.agent:
             return AgentPresence()
         uses: Uses = await wait(self._broker.cluster.look_up, question.agent)
         mailbox, absent_ms = uses.card or ("", None)
@@ -63,9 +61,7 @@ class RegistryScout:
             if named.fitting:
                 return Survey(named, await self._loads(question, named), is_named=True)
 
-        fit, approved = await chooser.find_fit(), None
-        if not editions.has(editions.SAME_JOB, self._broker.settings.edition):
-            return Survey(fit, await self._loads(question, fit), needs_same_job=False)
+        fit, approved = await succession.find_fit(), None
         # Without the card of the task's agent, any runner-up can look like a certain winner.
         is_doubtful = fit.fitting and fit.match_of(question.agent) is None
         if is_doubtful and self._broker.settings.routing_judge:

@@ -53,21 +53,6 @@ class Succession:
         )
         return fit._replace(candidates=tuple(candidates))
 
-    async def best_remaining(self) -> Fit:
-        """Return the agents that fit, as if gone ones had no cards. This is edition 0.8."""
-        fit = await self._search(replace(self._query, with_retired=True))
-        if any(each.successor for each in fit.fitting):
-            return await self.find_fit()  # A named successor counts in every edition.
-        if any(each.is_retired for each in fit.candidates):
-            fit = await self._search(self._query)
-        gone = [_as_gone(each) for each in fit.candidates if each.is_gone]
-        if not gone or _has_available(fit) or self._waits_for_offline:
-            return fit
-        others = await self._search(replace(self._query, without_gone=True))
-        if not _has_available(others):
-            return fit  # The first result explains the refusal better.
-        return others._replace(candidates=(*others.candidates, *gone))
-
     async def named(self, name: str) -> Fit:
         """Return a successor that the operator has named. It fits whatever its score is."""
         visited: set[str] = set()
@@ -125,10 +110,6 @@ class Succession:
             for each in others.candidates
         )
         return others._replace(candidates=tuple(candidates))
-
-
-def _has_available(fit: Fit) -> bool:
-    return any(each.is_available for each in fit.fitting)
 
 
 def _as_gone(agent: Candidate) -> Candidate:

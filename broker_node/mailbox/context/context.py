@@ -33,7 +33,6 @@ from broker_node.mailbox.writing.admission import NewMessage
 from broker_node.mailbox.writing.transfers import ReplyDone, Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.registry.jobs import TextVectors
-from mq9.common.config.features import UTF8_CONTEXTS
 from mq9.common.config.limits import CONTEXT_INDEXING_S, CONTEXT_QUERY_BYTES_MAX
 from mq9.errors import Mq9Error, error
 
@@ -173,8 +172,7 @@ class Contexts:
 
     def _prepare(self, request: ContextRequest, done: ReplyDone, session: Mailbox) -> Scan:
         """Update the index, and embed the new text and the newest passages without a vector."""
-        is_ascii = self._owner.feature_level < UTF8_CONTEXTS
-        history = self.histories.use(self._key(session), request.account, is_ascii=is_ascii)
+        history = self.histories.use(self._key(session), request.account)
         yield from self._update(session, history, CONTEXT_INDEXING_S)
         if not (self._has_model and request.text and len(history.index)):
             yield from self._reply(request, history, None, done, session)
@@ -200,7 +198,7 @@ class Contexts:
         session: Mailbox,
     ) -> Scan:
         budget = request.budget - FRAME_BYTES
-        summary_id, summary = yield from self._summary(session, history, budget // 2 - 1)
+        summary_id, summary = yield from self._summary(session, budget // 2 - 1)
         excerpts = {summary_id: summary} if summary else {}
         if summary:
             budget -= len(summary) + 1
@@ -225,14 +223,12 @@ class Contexts:
         if not history.is_catching_up:
             self._catch_up(session, history)
 
-    def _summary(
-        self, session: Mailbox, history: History, size_max: int
-    ) -> Steps[tuple[int, bytes]]:
+    def _summary(self, session: Mailbox, size_max: int) -> Steps[tuple[int, bytes]]:
         """Return the id of the summary and its excerpt, or 0 and nothing."""
         keyed = self._writer.stored_for_key(session, SUMMARY_KEY)
         if keyed is None:
             return 0, b""
-        source = yield from self.indexer.read(session, history, keyed.row.tier, keyed.row.msg_id)
+        source = yield from self.indexer.read(session, keyed.row.tier, keyed.row.msg_id)
         return (0, b"") if source is None else (source.msg_id, source.quote_as_summary(size_max))
 
     def _quote(
@@ -247,7 +243,7 @@ class Contexts:
         is_complete = True
         for passages in selection.by_message():
             first = passages[0]
-            source = yield from self.indexer.read(session, history, first.tier, first.msg_id)
+            source = yield from self.indexer.read(session, first.tier, first.msg_id)
             if source is None:
                 history.index.remove(first.msg_id)
                 is_complete = False

@@ -9,9 +9,8 @@ The unit is a passage, because agents send long messages of which one line matte
 a message share one excerpt, so ids stay unique and the fields are paid for once. The role follows
 from headers that only a broker writes.
 
-The JSON is UTF-8, because escapes would give other scripts a half or a third of the budget. Below
-feature level 9 it is ASCII: an older broker that filters a context would escape it, and exceed the
-budget. A NATS connection escapes it only when it sends it.
+The JSON is UTF-8, because escapes would give other scripts a half or a third of the budget. A NATS
+connection escapes it only when it sends it.
 """
 
 import json
@@ -32,15 +31,12 @@ CUT_BYTES: Final = len(',"cut":true')
 # with the largest number of messages
 FRAME_BYTES: Final = len('{"messages":[],"omitted":}') + 19
 
-_as_ascii: Final = json.JSONEncoder(separators=(",", ":")).encode
 # JSON permits these characters, but some readers of headers reject them or end a line there.
 _UNSAFE: Final = re.compile("[\x7f-\x9f\u2028\u2029\ufffe\uffff]")
 
 
-def encode(value: object, *, is_ascii: bool) -> bytes:
-    """Return JSON for the value of a header: in UTF-8, or with escapes if `is_ascii`."""
-    if is_ascii:
-        return _as_ascii(value).encode()
+def encode(value: object) -> bytes:
+    """Return JSON in UTF-8 for the value of a header."""
     text = msgspec.json.encode(value).decode()
     return _UNSAFE.sub(lambda found: f"\\u{ord(found[0]):04x}", text).encode()
 
@@ -54,7 +50,6 @@ class Source(NamedTuple):
     to: str
     role: Role
     text: bytes
-    is_ascii: bool  # see `encode`
 
     def overhead_bytes(self) -> int:
         """Return the size of an excerpt without its text and `cut`, but with a comma after it."""
@@ -62,7 +57,7 @@ class Source(NamedTuple):
 
     def text_bytes(self, text: str) -> int:
         """Return the size of a part of the text in an excerpt."""
-        return len(encode(text, is_ascii=self.is_ascii)) - len('""')
+        return len(encode(text)) - len('""')
 
     def quote(self, spans: list[tuple[int, int]]) -> bytes:
         """Return the excerpt with these passages, each given by its start and end, in order."""
@@ -95,7 +90,7 @@ class Source(NamedTuple):
         return len(self.text) >= CONTEXT_TEXT_BYTES_MAX - 3
 
     def _excerpt(self, text: str, *, is_cut: bool, is_summary: bool = False) -> bytes:
-        # commands/tenants.py finds `to` by its place after a number, also in earlier releases.
+        # commands/tenants.py finds `to` by its place after a number.
         fields: dict[str, object] = {
             "id": self.msg_id,
             "time_ms": self.time_ms,
@@ -107,7 +102,7 @@ class Source(NamedTuple):
             fields["cut"] = True
         if is_summary:
             fields["summary"] = True
-        return encode(fields, is_ascii=self.is_ascii)
+        return encode(fields)
 
 
 def context_json(excerpts: Iterable[bytes], omitted: int) -> bytes:
@@ -117,7 +112,7 @@ def context_json(excerpts: Iterable[bytes], omitted: int) -> bytes:
 
 def only_permitted(context: bytes, permits: Callable[[str], bool]) -> bytes:
     """Return the context without the excerpts that the recipient's content policy forbids."""
-    fields, is_ascii = json.loads(context), context.isascii()
-    kept = [encode(each, is_ascii=is_ascii) for each in fields["messages"] if permits(each["text"])]
+    fields = json.loads(context)
+    kept = [encode(each) for each in fields["messages"] if permits(each["text"])]
     removed = len(fields["messages"]) - len(kept)
     return context_json(kept, fields["omitted"] + removed) if removed else context

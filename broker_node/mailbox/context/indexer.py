@@ -61,7 +61,7 @@ class SessionIndexer:
         texts: dict[int, str] = {}
         wanted = history.index.without_vector(_TEXTS_PER_JOB)
         for (tier, msg_id), passages in groupby(wanted, lambda each: (each.tier, each.msg_id)):
-            source = yield from self.read(session, history, tier, msg_id)
+            source = yield from self.read(session, tier, msg_id)
             if source is None:
                 history.index.remove(msg_id)
                 continue
@@ -70,9 +70,7 @@ class SessionIndexer:
                 texts[passage.digest] = text.strip() or "."  # a service can reject an empty text
         return texts
 
-    def read(
-        self, session: Mailbox, history: History, tier: int, msg_id: int
-    ) -> Steps[Source | None]:
+    def read(self, session: Mailbox, tier: int, msg_id: int) -> Steps[Source | None]:
         """Return a message, if it exists and has something to quote."""
         message = yield from self.load(session, tier, msg_id)
         if message is None:
@@ -88,7 +86,6 @@ class SessionIndexer:
             to=recipient_of(message.header, session.address),
             role=utterance.role,
             text=utterance.text,
-            is_ascii=history.is_ascii,
         )
 
     def load(self, session: Mailbox, tier: int, msg_id: int) -> Steps[StoredMessage | None]:
@@ -112,7 +109,7 @@ class SessionIndexer:
                 first_id = msg_id + 1
                 break
             message_count += 1
-            source = yield from self.read(session, history, tier, msg_id)
+            source = yield from self.read(session, tier, msg_id)
             if source is not None:
                 batch[:0] = yield from _analyse(source, tier)
 

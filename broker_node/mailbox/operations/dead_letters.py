@@ -55,7 +55,7 @@ from broker_node.storage.layout import message_key, tier_range
 from broker_node.storage.records import message_size
 from mq9.common.base.backoff import next_pause
 from mq9.common.base.clock import Clock, shown_ms
-from mq9.common.config.features import RETURNED_LETTERS, TASKS
+from mq9.common.config.features import RETURNED_LETTERS
 from mq9.errors import CapacityError, Mq9Error, NotLoaded
 from mq9.protocol import returned
 from mq9.protocol.address import OWN_LETTERS
@@ -287,10 +287,6 @@ class DeadLetters:
                 mailbox.id,
                 failure.code,
             )
-            if self.mailboxes.owner.feature_level < TASKS:
-                # There are no DELIVERY rows yet, so a later FETCH tries again.
-                self._fetcher.leases.delay(mailbox, group, [delivery], _RETRY_S)
-                return
             ends_task = isinstance(failure, CapacityError) and original is item
             self._wait(mailbox, group, delivery, reason, ends_task=ends_task)
             self.enqueue(mailbox, group, delivery, has_failed=True)

@@ -60,7 +60,6 @@ from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter, SendDone
 from broker_node.storage.layout import TIERS
 from broker_node.storage.object_rows import ObjectLink, message_link_key
-from mq9.common.config.features import CONVERSATIONS, TASK_LABELS
 from mq9.errors import Mq9Error, NotLoaded, UnavailableError, error
 from mq9.protocol.address import new_secret
 from mq9.protocol.broker_headers import SCHEDULE_LINES
@@ -187,8 +186,6 @@ class AtomicSends:
 
         Raises UNAVAILABLE while the tasks of the mailbox are still being indexed.
         """
-        if self._mailboxes.owner.feature_level < TASK_LABELS:
-            return False
         self._tasks.backfill.require(mailbox)
         holder = holder_of(mailbox, options.idempotency_id, self._mailboxes.clock.wall_ms())
         if holder is None:
@@ -542,7 +539,7 @@ class AtomicSends:
         has_seal = is_sealed(send.message.header)
         # The cluster of a remote session has put the context into the header.
         has_context = send.context or context_in(send.message.header)
-        if (has_context or has_seal) and self._mailboxes.owner.feature_level >= CONVERSATIONS:
+        if has_context or has_seal:
             self._tasks.turns.add(
                 send.mailbox, self._tasks.get(send.mailbox, task_id), is_sealed=has_seal
             )

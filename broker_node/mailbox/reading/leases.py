@@ -363,7 +363,7 @@ class Leases:
             self.finish_closing(owner)
         while self._unstored:
             self._store_oldest()
-        # A lease lacks its tenure if it has begun during an upgrade, or while the disk was full.
+        # A lease lacks its tenure in an old row, or if it has begun while the disk was full.
         for owner, groups in self.groups_of.items():
             for mailbox, group in groups:
                 for lease in group.leases.get(owner, ()):

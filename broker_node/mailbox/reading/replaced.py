@@ -15,7 +15,6 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.state.delivery import LEASED, Delivery, StoredDelivery
 from broker_node.mailbox.state.group import Group
-from mq9.common.config.features import REPLACED_FILES
 
 
 def mark_replaced(
@@ -36,7 +35,7 @@ def mark_replaced(
         stored = group.stored.setdefault(msg_id, StoredDelivery(delivery.tier, delivery.count))
         stored.replaced = digest if group.fair is None else group.fair.key_of_place(msg_id, digest)
         running.append((group, delivery))
-    if running and groups.reader.mailboxes.owner.feature_level >= REPLACED_FILES:
+    if running:
         groups.reader.mailboxes.large_objects.keep(mailbox, msg_id, is_kept=True)
     return running
 

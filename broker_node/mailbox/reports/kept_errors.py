@@ -2,10 +2,9 @@
 
 Its worker says so in a notice.
 
-Relying on the notice `kept error` works with the clients of release 0.9 too. A worker stores the
-notice once, and any number of rows can follow. So from feature level 11, the record of the task has
-the row number of the notice, until a row with the name of its call arrives. Without this number,
-the broker searches the last eight rows.
+A worker stores the notice `kept error` once, and any number of rows can follow. So the record of
+the task has the row number of the notice, until a row with the name of its call arrives. In an old
+record without this number, the broker searches the last eight rows.
 
 A sample would miss one such task among many delayed ones. So the leader remembers up to 10,000
 tasks that have deferred with a warning, and each backlog report checks them. A new leader learns of
@@ -28,8 +27,7 @@ from mq9.protocol.task_states import TaskState
 
 KEPT_ERROR: Final = "kept_error"
 _REMEDIES: Final = (
-    "If the task waits for this call, it never ends: correct the function, or cancel the task. "
-    "Workers that were written for release 0.8 need MQ9_EDITION=0.8"
+    "If the task waits for this call, it never ends: correct the function, or cancel the task"
 )
 _REPLAY_MS_MAX: Final = 10_000  # A longer run does more than replay and defer again.
 _LAST_ROWS: Final = 8  # Release 0.9 has not noted where its notice is, so these are searched.

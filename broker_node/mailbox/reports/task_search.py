@@ -31,7 +31,6 @@ from broker_node.storage.layout import pack_u64, task_order_key, unpack_task_ord
 from broker_node.storage.records import verified_payload
 from mq9.common.base.clock import stored_ms
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import REPAIRS, TASK_LABELS
 from mq9.errors import error
 from mq9.protocol.requests import TaskFilter, milliseconds_since, tag_list
 from mq9.protocol.task_states import ENDED, TaskState
@@ -104,16 +103,10 @@ def check_times(wanted: TaskFilter) -> None:
         raise error("INVALID_REQUEST", reason="since is later than until")
 
 
-def check_warnings(wanted: TaskFilter, feature_level: int) -> None:
-    """Raise an error unless the filter `warnings` is absent, or true and known to all brokers."""
-    if wanted.warnings is None:
-        return
-    if not wanted.warnings:
+def check_warnings(wanted: TaskFilter) -> None:
+    """Raise an error unless the filter `warnings` is absent or true."""
+    if wanted.warnings is False:
         raise error("INVALID_REQUEST", reason="the filter warnings can only be true")
-    if feature_level < REPAIRS:
-        raise error(
-            "UNAVAILABLE", reason="searches for warnings need the newest release on all brokers"
-        )
 
 
 def _parse_tags(tags: list[str] | str | None) -> frozenset[bytes]:
@@ -155,7 +148,7 @@ class TaskSearch:
             if self._waiting not in CODES:
                 raise error("INVALID_REQUEST", reason=f"waiting must be one of {', '.join(CODES)}")
             self.states -= ENDED
-        check_warnings(wanted, partition.mailboxes.owner.feature_level)
+        check_warnings(wanted)
         self._check_index(mailbox)
 
     def _time(self, moment: float | None, default: int) -> int:
@@ -165,14 +158,8 @@ class TaskSearch:
         return max(0, stored_ms(self._partition.mailboxes.clock, milliseconds_since(moment)))
 
     def _check_index(self, mailbox: Mailbox) -> None:
-        if self._partition.mailboxes.owner.feature_level >= TASK_LABELS:
-            if self._id or self._msg_id or self._tags:
-                self._partition.tasks.backfill.require(mailbox)
-        elif self._msg_id or self._tags:
-            raise error(
-                "UNAVAILABLE",
-                reason="searches by msg_id and tags need the newest release on all brokers",
-            )
+        if self._id or self._msg_id or self._tags:
+            self._partition.tasks.backfill.require(mailbox)
 
     def next_tasks(self, mailbox: Mailbox) -> Iterator[Task]:
         """Yield the matching durable tasks among the next rows. The caller can stop early."""

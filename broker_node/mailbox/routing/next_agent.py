@@ -50,8 +50,8 @@ def next_mailboxes(
         mailbox: replace(load, backlog=load.backlog + added[mailbox])
         for mailbox, load in survey.loads.items()
     }
-    find_agents = _successors if reason is Reason.GONE else _equals
-    agents = find_agents(choice, request, survey)
+    is_gone = reason is Reason.GONE
+    agents = _successors(choice, survey) if is_gone else _equals(choice, request, survey)
     mailboxes = [
         each
         for each in dict.fromkeys(agent.mailbox for agent in agents)
@@ -68,7 +68,7 @@ def _rank(load: Load) -> tuple[bool, bool, int]:
     return load.is_paused, not load.has_workers, load.backlog
 
 
-def _successors(choice: RoutingChoice, request: RouteRequest, survey: Survey) -> list[Candidate]:
+def _successors(choice: RoutingChoice, survey: Survey) -> list[Candidate]:
     """Return the agents that can take a task whose agent is gone."""
     agents = [each for each in survey.fit.fitting if each.is_available]
     # The task stays if an agent with another name has taken over its mailbox.
@@ -77,22 +77,17 @@ def _successors(choice: RoutingChoice, request: RouteRequest, survey: Survey) ->
     return [
         each
         for each in agents
-        if each.mailbox not in choice.rejected_by and _may_inherit(choice, request, survey, each)
+        if each.mailbox not in choice.rejected_by and _may_inherit(choice, survey, each)
     ]
 
 
-def _may_inherit(
-    choice: RoutingChoice, request: RouteRequest, survey: Survey, agent: Candidate
-) -> bool:
+def _may_inherit(choice: RoutingChoice, survey: Survey, agent: Candidate) -> bool:
     """Whether an agent that would get a new request has the job of the task's gone agent."""
     # Without a temporary agent, the task would have gone where new requests go.
     was_temporary = choice.evidence is not None and choice.evidence.is_temporary
     if survey.is_named or survey.fit.is_ordered or was_temporary:
         return True
     earlier = {each.agent: each.verdict for each in choice.routing.candidates}.get(agent.name)
-    if not survey.needs_same_job:
-        # A caller that waits for offline agents has declined those that fit less at that time.
-        return not (request.waits_for_offline and earlier == Verdict.LESS_FIT)
     if earlier in _PASSED_OVER:
         return False
     was_equal = earlier not in (None, Verdict.GONE)

@@ -51,7 +51,6 @@ class History:
     """
 
     account: str  # that has requested the first context
-    is_ascii: bool  # the encoding for which the index has the sizes; see excerpts.py
     index: PassageIndex = field(default_factory=_new_index)
     last_id: int = 0
     unread: list[range] = field(default_factory=list)  # ids, the oldest first
@@ -104,12 +103,11 @@ class Histories:
         """The history of a session, if it is in memory."""
         return self._histories.get(key)
 
-    def use(self, key: HistoryKey, account: str, *, is_ascii: bool) -> History:
+    def use(self, key: HistoryKey, account: str) -> History:
         """Return the history of a session, or a new one. Call `count` after changes."""
         history = self._histories.get(key)
-        if history is None or history.is_ascii != is_ascii:
-            self.drop(key)
-            history = self._histories[key] = History(account, is_ascii)
+        if history is None:
+            history = self._histories[key] = History(account)
         order = self._order.setdefault(history.account, OrderedDict())
         order[key] = None
         order.move_to_end(key)

@@ -57,7 +57,6 @@ class Survey(NamedTuple):
     is_named: bool = False  # The agent that fits is the successor that the operator has named.
     # The agents that the judge has chosen, if the task's agent has no card; None without a verdict.
     approved: frozenset[str] | None = None
-    needs_same_job: bool = True  # See `editions.SAME_JOB`.
 
 
 class Scout(Protocol):

@@ -16,7 +16,6 @@ from broker_node.mailbox.tasks.labels import add_labels, id_in_header, is_chosen
 from broker_node.mailbox.tasks.task_store import TaskStore, task_ids
 from broker_node.mailbox.writing.delay_queue import DelayQueue
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import ANSWER_RECORDS
 from mq9.errors import Mq9Error, StorageError, error
 
 # So many changes delay other requests for some milliseconds.
@@ -37,7 +36,7 @@ class LabelBackfill:
     def require(self, mailbox: Mailbox, *, of_questions: bool = False) -> None:
         """Raise UNAVAILABLE until the index of labels, or of questions, has all tasks.
 
-        This starts the indexing, and needs the feature level of that index.
+        This starts the indexing.
         """
 
         def is_complete() -> bool:
@@ -46,19 +45,18 @@ class LabelBackfill:
 
         if not (is_complete() or mailbox.hints.is_indexing):
             mailbox.hints.is_indexing = True
-            with_questions = self._mailboxes.owner.feature_level >= ANSWER_RECORDS
             # The scan must also see the staged tasks, which may have no labels either.
             if mailbox.staged.tasks:
-                mailbox.after_ack_commit(self._on_committed, mailbox, b"", with_questions)
+                mailbox.after_ack_commit(self._on_committed, mailbox, b"")
             else:
-                self._step(mailbox, b"", with_questions)
+                self._step(mailbox, b"")
         if not is_complete():
             raise error(
                 "UNAVAILABLE",
                 reason="the broker is indexing the tasks that an earlier release has stored; retry",
             )
 
-    def _step(self, mailbox: Mailbox, after: bytes, with_questions: bool) -> None:
+    def _step(self, mailbox: Mailbox, after: bytes) -> None:
         """Index the tasks after this id. The last step marks the indexes as complete."""
         mailbox.hints.is_indexing = False
         if self._mailboxes.by_id.get(mailbox.id) is not mailbox or mailbox.is_removed:
@@ -69,28 +67,23 @@ class LabelBackfill:
                 try:
                     if not mailbox.definition.has_task_index:
                         self._index_labels(mailbox, task_id)
-                    if with_questions:
-                        self._index_questions(mailbox, task_id)
+                    self._index_questions(mailbox, task_id)
                 except StorageError as failure:
                     self._mailboxes.report_corruption(mailbox, failure)
             if len(ids) == _STEP_TASKS:
                 mailbox.hints.is_indexing = True
-                mailbox.after_ack_commit(self._on_committed, mailbox, ids[-1], with_questions)
+                mailbox.after_ack_commit(self._on_committed, mailbox, ids[-1])
             else:
                 mailbox.define(
-                    replace(
-                        mailbox.definition, has_task_index=True, has_question_index=with_questions
-                    )
+                    replace(mailbox.definition, has_task_index=True, has_question_index=True)
                 )
                 self._mailboxes.stage_definition(mailbox)
                 mailbox.after_commit(ignore_result)  # Searches wait for this commit.
 
-    def _on_committed(
-        self, failure: Mq9Error | None, mailbox: Mailbox, after: bytes, with_questions: bool
-    ) -> None:
+    def _on_committed(self, failure: Mq9Error | None, mailbox: Mailbox, after: bytes) -> None:
         if failure is None:
             self._mailboxes.timers.at(
-                self._mailboxes.clock.monotonic_s(), self._step, mailbox, after, with_questions
+                self._mailboxes.clock.monotonic_s(), self._step, mailbox, after
             )
         else:
             mailbox.hints.is_indexing = False

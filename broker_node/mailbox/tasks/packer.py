@@ -24,7 +24,6 @@ from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import StepRow, TaskRow, step_key, task_key
 from broker_node.storage.records import with_checksum
-from mq9.common.config.features import CONVERSATIONS
 from mq9.common.config.limits import PACK_BYTES_MAX, STEP_PAGE_MAX
 from mq9.errors import StorageError
 
@@ -42,7 +41,7 @@ class Packer:
     def on_completed(self, task: Task) -> None:
         """Plan the packing of a task with a session that is being staged as completed."""
         log = task.record.log
-        if log is not None and log.ranges and self._mailboxes.owner.feature_level >= CONVERSATIONS:
+        if log is not None and log.ranges:
             task.record.plan_packing(0)
 
     def pack_next(self, mailbox: Mailbox, task: Task) -> int:

@@ -26,7 +26,6 @@ from broker_node.mailbox.tasks.task_store import keep_ms
 from broker_node.mailbox.writing.retention import Retention
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import mailbox_range, shard_range, unpack_task_order_key, unpack_u64
-from mq9.common.config.features import EVICTED_TASKS
 from mq9.common.config.limits import (
     DISK_HARD_FLOOR_FRACTION,
     EVICT_FRACTION,
@@ -60,7 +59,7 @@ class EvictionPolicy:
         self._has_more = False  # A mailbox of this round has not freed all that it should.
 
     def _has_tasks(self, mailbox: Mailbox) -> bool:
-        if mailbox.is_removed or self._mailboxes.owner.feature_level < EVICTED_TASKS:
+        if mailbox.is_removed:
             return False
         if find_ledger(mailbox) is not None:
             return True

@@ -375,7 +375,7 @@ def _destinations(
     opening: TaskOpening, survey: Survey, mailboxes: list[str], reason: Reason
 ) -> list[Destination]:
     choice = _choice_of(opening)
-    # A broker of release 0.7 may get the task, and needs its list of alternatives.
+    # A task without a request, as release 0.7 has stored it, keeps to its alternatives.
     if choice.request is None:
         mailboxes = [each for each in mailboxes if each.encode() in opening.alternatives]
     else:

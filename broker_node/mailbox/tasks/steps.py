@@ -22,7 +22,6 @@ from broker_node.storage.layout import StepRow, step_key, unpack_u64
 from broker_node.storage.object_rows import ObjectLink, step_link_key
 from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.base.clock import Clock, shown_ms, stored_ms
-from mq9.common.config.features import JOURNALS, KEPT_ERRORS, REPAIRS, RESUMED_TASKS
 from mq9.common.config.limits import (
     STEP_KEY_BYTES_MAX,
     STEP_PAGE_BYTES,
@@ -37,7 +36,7 @@ from mq9.protocol.usage import Usage
 
 _CLEANUP: Final = "cleanup"
 _KEPT_ERROR: Final = "kept error"  # The code of a notice of the clients.
-_UNORDERED_KINDS: Final = (
+_KINDS_OF_CALLS: Final = (
     "step",
     "failure",
     "sleep",
@@ -50,7 +49,7 @@ _UNORDERED_KINDS: Final = (
     "checkpoint",
     _CLEANUP,
 )
-_KINDS: Final = (*_UNORDERED_KINDS, "calls", "patch", "warning")
+_KINDS: Final = (*_KINDS_OF_CALLS, "calls", "patch", "warning")
 # The `error` of these rows is a notice, a code or a state. That of all others is an exception.
 _KINDS_WITH_CHOSEN_ERROR: Final = ("warning", "calls", "result", REPAIR)
 _NO_VALUE: Final = msgspec.Raw()
@@ -86,7 +85,7 @@ class Step(msgspec.Struct, omit_defaults=True, gc=False):
     @property
     def is_of_call(self) -> bool:
         """Whether the row belongs to a call. A run that only replays can write the others too."""
-        return self.kind in _UNORDERED_KINDS
+        return self.kind in _KINDS_OF_CALLS
 
     @property
     def reports_kept_error(self) -> bool:
@@ -98,17 +97,11 @@ _decode: Final = msgspec.json.Decoder(Step).decode
 _encode: Final = msgspec.json.Encoder().encode
 
 
-def parse_step(item: StepItem, clock: Clock, feature_level: int) -> Step:
-    """Convert a step of a request into its row. Raises INVALID_REQUEST.
-
-    Below the level JOURNALS, this broker stores exactly what one of release 0.6 would. Its replies
-    make workers write format 1, so a stored `order` would describe only the start of a run.
-    """
-    keeps_order = feature_level >= JOURNALS
-    kinds = _KINDS if keeps_order else _UNORDERED_KINDS
-    if item.kind not in kinds:
+def parse_step(item: StepItem, clock: Clock) -> Step:
+    """Convert a step of a request into its row. Raises INVALID_REQUEST."""
+    if item.kind not in _KINDS:
         raise error(
-            "INVALID_REQUEST", reason=f"the kind of a step must be one of {', '.join(kinds)}"
+            "INVALID_REQUEST", reason=f"the kind of a step must be one of {', '.join(_KINDS)}"
         )
     check_name(item.name, "the name of a step")
     if item.key and len(item.key.encode()) > STEP_KEY_BYTES_MAX:
@@ -131,7 +124,7 @@ def parse_step(item: StepItem, clock: Clock, feature_level: int) -> Step:
         place=item.place,
         ref=item.ref,
         value=item.value or _NO_VALUE,
-        order=item.order if keeps_order and item.order else _NO_VALUE,
+        order=item.order or _NO_VALUE,
     )
 
 
@@ -183,11 +176,11 @@ class Steps:
         log = record.ensure_log()
         now_ms = self._mailboxes.clock.wall_ms()
         steps[-1].object = link is not None
-        if record.attempts and self._mailboxes.owner.feature_level >= JOURNALS:
+        if record.attempts:
             log.journal = max(log.journal, record.attempts[-1].journal)
         for step in steps:
             step.number, step.time_ms, step.attempt = log.add(), now_ms, record.attempt
-            if step.kind == "subtask" and self._mailboxes.owner.feature_level >= RESUMED_TASKS:
+            if step.kind == "subtask":
                 step.round = log.round
             key = step_key(mailbox.id, StepRow.STEP, log.id, step.number)
             row = with_checksum(key, _encode(step))
@@ -195,9 +188,9 @@ class Steps:
             mailbox.resize(len(row))
             log.size_bytes += len(row)
             log.has_checkpoint |= step.kind == "checkpoint"
-            if step.kind == "warning" and self._mailboxes.owner.feature_level >= REPAIRS:
+            if step.kind == "warning":
                 log.warnings += 1
-            if log.warnings and self._mailboxes.owner.feature_level >= KEPT_ERRORS:
+            if log.warnings:
                 _track_kept_error(log, step)
             if step.usage:
                 log.usage = step.usage + (log.usage or Usage())

@@ -54,7 +54,7 @@ from broker_node.storage.interface import Table
 from broker_node.storage.layout import StepRow, TaskRow, step_key
 from broker_node.storage.records import with_checksum
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import SETTLED_CLEANUPS, STEPS
+from mq9.common.config.features import SETTLED_CLEANUPS
 from mq9.common.config.limits import SUBTASK_CHECK_S, SUBTASK_DEPTH_MAX, SUBTASKS_MAX
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.protocol.repairs import Compensation
@@ -387,8 +387,6 @@ class Subtasks:
 
     def _list_if_submitted(self, mailbox: Mailbox, task: Task) -> None:
         """Keep the row up to date that `has_submitted_subtask` looks for."""
-        if self._mailboxes.owner.feature_level < STEPS:
-            return
         key = step_key(mailbox.id, StepRow.SUBTASK, 0, task.record.opening.node)
         batch = mailbox.backend.commit.batch
         if task.record.state is TaskState.SUBMITTED:

@@ -51,7 +51,6 @@ from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, TaskGroupRow, pack_u64, task_key
 from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import GROUP_QUESTIONS, STEPS
 from mq9.common.config.limits import RECLAIM_PER_TICK, TASK_DEDUP_WINDOW_S
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.protocol.address import new_secret
@@ -303,11 +302,10 @@ class TaskGroups:
             return group, True
 
         self._writer.check_capacity(mailbox, _RECORD_BYTES)
-        counted_account = self._writer.retention.check_share(mailbox, account, _RECORD_BYTES)
+        self._writer.retention.check_share(mailbox, account, _RECORD_BYTES)
         group = new_secret()
-        listed = count if self._lists_questions else 0
         record = GroupRecord(
-            count, name, listed=listed, account=counted_account, input_digests=batch.input_digests
+            count, name, listed=count, account=account, input_digests=batch.input_digests
         )
         rows: Rows = {(Table.TASK_GROUP, name_key): with_checksum(name_key, group)} if name else {}
         with mailbox.backend.commit.atomic():
@@ -363,11 +361,6 @@ class TaskGroups:
 
     # --- Questions --------------------------------------------------------------------------------
 
-    @property
-    def _lists_questions(self) -> bool:
-        """Whether all brokers know QUESTION rows. During an upgrade, some may not."""
-        return self._writer.mailboxes.owner.feature_level >= GROUP_QUESTIONS
-
     def _question_rows(self, mailbox: Mailbox, record: GroupRecord, task: Task) -> Rows:
         """Return the row changes that make the group's list match a member's new state.
 
@@ -381,7 +374,7 @@ class TaskGroups:
             task.record.unlist_question()
 
         member = task.record.member_state
-        if member.state in ASKING and self._lists_questions:
+        if member.state in ASKING:
             record.questions += 1
             record.of_subtasks = 0
             task.record.list_question(record.questions)
@@ -410,7 +403,7 @@ class TaskGroups:
             closed = _subtask_question_row(mailbox, task, family.listed.pop(node))
             stage_rows(mailbox, {closed: None})
         has_new_question = is_open and not task.record.has_ended
-        if not has_new_question or self._writer.mailboxes.owner.feature_level < STEPS:
+        if not has_new_question:
             return
         record = self._record_of(mailbox, task)
         if record is None:

@@ -75,7 +75,6 @@ from broker_node.storage.layout import (
 from broker_node.storage.object_rows import ObjectLink, ObjectRow, link_key
 from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import ANSWER_RECORDS, EVICTED_TASKS
 from mq9.common.config.limits import (
     SUBTASK_CHECK_S,
     SUBTASKS_MAX,
@@ -224,7 +223,6 @@ class TaskStore:
 
     def __init__(self, mailboxes: Mailboxes, listener: TaskListener) -> None:
         self._clock = mailboxes.clock
-        self._owner = mailboxes.owner
         self._flows = mailboxes.flows
         self._outputs = mailboxes.outputs
         self._objects = mailboxes.large_objects
@@ -443,7 +441,7 @@ class TaskStore:
         it. The caller then stages the task.
         """
         record = task.record
-        is_asking = record.has_open_question and self._owner.feature_level >= ANSWER_RECORDS
+        is_asking = record.has_open_question
         if not (is_asking or record.is_in_question_index):
             return
         position = position_of(task.id, record.created_ms)
@@ -482,7 +480,7 @@ class TaskStore:
             return
         record = task.record
         was_read = record.read_ms != 0
-        if was_read or self._owner.feature_level < EVICTED_TASKS:
+        if was_read:
             return
         record.read_ms = self._clock.wall_ms()
         is_in_ledger = record.entry is not None

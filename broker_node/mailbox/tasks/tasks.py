@@ -156,7 +156,6 @@ from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter
 from broker_node.storage.object_rows import ObjectLink, ObjectRow
 from mq9.common.base.clock import shown_ms
-from mq9.common.config.features import ANSWER_RECORDS, STEPS, SUBTASKS, TASK_LABELS
 from mq9.common.config.limits import RECLAIM_PER_TICK, SUBTASK_CHECK_S, TASK_MESSAGES_MAX
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.protocol.headers import is_sealed, task_in, with_lines, with_task, without_task
@@ -343,7 +342,7 @@ class Tasks:
             or mailbox.definition.retention == UNTIL_ACKED
         )
         needs_copy = may_leave and not record.moved_to  # A moved task has taken its input along.
-        if needs_copy and self._writer.mailboxes.owner.feature_level >= SUBTASKS:
+        if needs_copy:
             self.inputs.keep(mailbox, task)
 
     def _withdraw(self, mailbox: Mailbox, group: Group, task: Task) -> None:
@@ -416,20 +415,9 @@ class Tasks:
             check_own_answer(mailbox, task, message, record.ask)
         return task
 
-    def sender_record(self, header: bytes, sender: Author | None) -> AnswerRecord | None:
-        """Return who has sent a message to an open task, in case the message is an answer.
-
-        The result is None during an upgrade, until all brokers can store it. A backend that names
-        its end user with mq9-on-behalf-of then gets an error, because the name would be lost.
-        """
-        claim = claim_in(header)
-        if self._writer.mailboxes.owner.feature_level >= ANSWER_RECORDS:
-            return record_of(sender, claim, shown_ms(self._clock, self._clock.wall_ms()))
-        if claim:
-            raise error(
-                "UNAVAILABLE", reason="mq9-on-behalf-of needs the newest release on all brokers"
-            )
-        return None
+    def sender_record(self, header: bytes, sender: Author | None) -> AnswerRecord:
+        """Return who has sent a message to an open task, in case the message is an answer."""
+        return record_of(sender, claim_in(header), shown_ms(self._clock, self._clock.wall_ms()))
 
     def open(
         self, mailbox: Mailbox, opening: TaskOpening, options: SendOptions, msg_id: int
@@ -528,17 +516,15 @@ class Tasks:
         return task
 
     def _add_labels(self, mailbox: Mailbox, task: Task, options: SendOptions, msg_id: int) -> None:
-        """Index a new task, if the mailbox has an index or all brokers can maintain one."""
-        feature_level = self._writer.mailboxes.owner.feature_level
-        if mailbox.definition.has_task_index or feature_level >= TASK_LABELS:
-            add_labels(
-                mailbox,
-                task,
-                idempotency_id=options.idempotency_id,
-                tags=options.tags,
-                first_id=msg_id,
-                input_digests=options.input_digests,
-            )
+        """Index a new task by its msg_id and its tags."""
+        add_labels(
+            mailbox,
+            task,
+            idempotency_id=options.idempotency_id,
+            tags=options.tags,
+            first_id=msg_id,
+            input_digests=options.input_digests,
+        )
 
     def _begin(self, mailbox: Mailbox, task: Task, tier: int, msg_id: int) -> int:
         """Stage the event for a message that opens a task, and return its generation."""
@@ -572,7 +558,7 @@ class Tasks:
             audit.note_answer()
         record.add_message(tier, msg_id, if_generation)
         ends_asking = is_answer and record.state in ASKING
-        if ends_asking and self._writer.mailboxes.owner.feature_level >= STEPS:
+        if ends_asking:
             self.store.put_first(mailbox, task)
         state = _WORKING if record.state is _WORKING else _SUBMITTED
         self.store.change(mailbox, task, TaskEvent(state, tier=tier, msg_id=msg_id))
@@ -687,7 +673,7 @@ class Tasks:
         the message is an ordinary one.
         """
         task_id = task_in(item.message.header)
-        if not task_id or self._writer.mailboxes.owner.feature_level < SUBTASKS:
+        if not task_id:
             return None, ()
         task = self.store.find(mailbox, task_id)
         if task is None:
@@ -1184,7 +1170,7 @@ class Tasks:
         # The run ends here: with the end of the task, a question or a wait.
         if update.question_key or record.keyed_question is not None:
             state = self._questions.update(mailbox, task, group, update)
-        if state not in ENDED and self._writer.mailboxes.owner.feature_level >= TASK_LABELS:
+        if state not in ENDED:
             hold_place(mailbox, task, update.wait)  # It may go on counting toward `key_limit`.
         GroupStore.stage_changes(mailbox, group, group.ack([delivery]))
         self._fetcher.on_capacity(mailbox, group)
@@ -1378,11 +1364,9 @@ class Tasks:
         options, header = inherit(
             self.inputs.options_of(mailbox, task), SendOptions(), _DEFAULT_HEADER
         )
-        sender = self.sender_record(b"", None)
-        if sender is not None:
-            sender = replace(sender, is_default=True)
-            if task.record.is_answer(_ANY_GENERATION):
-                header = sender.in_header(header)
+        sender = replace(self.sender_record(b"", None), is_default=True)
+        if task.record.is_answer(_ANY_GENERATION):
+            header = sender.in_header(header)
         answer = Offer(
             BROKER,
             mailbox,

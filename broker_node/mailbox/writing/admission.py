@@ -5,7 +5,7 @@
 Writers accept only its result, a `NewMessage`, so no way into a mailbox can skip these steps:
 
 1. Parse the options (mq9/protocol/options.py), and remove headers that only a broker may write.
-2. Reject options that are mistyped or not permitted, or that an older broker would ignore.
+2. Reject options that are mistyped or not permitted.
 3. Apply the grants of the author.
 4. Apply the content policy (screening.py).
 5. Name the account whose share the message takes.
@@ -83,11 +83,6 @@ USES: Final = {
     name: Use(option.header, is_in) for option in OPTIONS for name, is_in in option.uses.items()
 }
 ALL_USES: Final = tuple(USES)
-# The lowest level comes first, so that an error names the oldest feature that the cluster lacks.
-_LEVELS: Final = sorted(
-    (level for option in OPTIONS for level in option.levels), key=lambda each: each.level
-)
-_LEVEL_MAX: Final = _LEVELS[-1].level
 
 # --- Origins --------------------------------------------------------------------------------------
 
@@ -368,9 +363,6 @@ def prepare(mailboxes: Mailboxes, offer: Offer) -> SendOptions:
             )
         if options.files or options.storage:
             _check_files_and_storage(offer, options)
-        level = mailboxes.owner.feature_level
-        if level < _LEVEL_MAX:
-            _check_level(level, origin, options)
         if offer.author is not None and options.idempotency_id:
             # Ids belong to users. Otherwise one could suppress the message of another, by using
             # its id first.
@@ -463,14 +455,6 @@ def copy_for_session(
         options=options,
         link=message.link,
     )
-
-
-def _check_level(level: int, origin: Origin, options: SendOptions) -> None:
-    """Raise UNAVAILABLE if an option needs a higher feature level than the cluster has."""
-    for needed in _LEVELS:
-        applies = origin.is_for_source or not needed.is_of_target
-        if applies and level < needed.level and needed.is_in(options):
-            raise error("UNAVAILABLE", reason=f"{needed.text} the newest release on all brokers")
 
 
 def _admitted(offer: Offer) -> NewMessage:

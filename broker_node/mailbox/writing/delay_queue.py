@@ -2,8 +2,8 @@
 
 A delayed message gets its msg_id only when it becomes visible, which is called *promotion*. Until
 then, a random *delay id* names it. Where a msg_id is expected, as in `SendDone`, an idempotency id
-or the link to a file, the negated delay id stands in for it. While a cluster has brokers without
-delay ids, a message gets none, and DELAYED_ID stands in.
+or the link to a file, the negated delay id stands in for it. A message in an old row has no delay
+id, and DELAYED_ID stands in.
 
 Each mailbox with delayed messages has one timer, for the earliest. After a restart, the timer
 starts when the mailbox is loaded. Loading also promotes the messages that are due, before a newer
@@ -58,7 +58,6 @@ from broker_node.storage.records import (
     with_checksum,
 )
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import DEBOUNCE
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.protocol.headers import task_in
 from mq9.protocol.message import StoredMessage
@@ -123,8 +122,8 @@ class DelayQueue:
     def send(self, mailbox: Mailbox, new: NewMessage, done: SendDone) -> int:
         """Store one delayed message. Raises the same errors as `MessageWriter.send`.
 
-        Returns the negated delay id, or DELAYED_ID if there is none, and passes the same to `done`
-        as the msg_id. Returns 0 for a duplicate.
+        Returns the negated delay id, and passes the same to `done` as the msg_id. Returns 0 for a
+        duplicate.
         """
         options = new.options
         if options.idempotency_id and self.reply_if_duplicate(
@@ -155,11 +154,8 @@ class DelayQueue:
     def _store(self, mailbox: Mailbox, new: NewMessage, done: SendDone) -> int:
         now_ms, writer, options = self.mailboxes.clock.wall_ms(), self.writer, new.options
         due_ms = now_ms + options.delay_ms
-        if writer.ids.has_delay_ids:
-            delay_id = _DELAY_IDS[secrets.randbelow(len(_DELAY_IDS))]
-            msg_id = -delay_id
-        else:
-            delay_id, msg_id = 0, DELAYED_ID
+        delay_id = _DELAY_IDS[secrets.randbelow(len(_DELAY_IDS))]
+        msg_id = -delay_id
         message = StoredMessage(
             create_ms=now_ms,
             expires_ms=delay_id,  # The field is free, because a time to live starts at promotion.
@@ -169,8 +165,7 @@ class DelayQueue:
             reply=new.reply,
             payload=new.payload,
         )
-        is_debounced = options.debounce and self.mailboxes.owner.feature_level >= DEBOUNCE
-        debounce_id = _debounce_id(new) if is_debounced else 0
+        debounce_id = _debounce_id(new) if options.debounce else 0
         with mailbox.backend.commit.atomic():
             if debounce_id:
                 self._cancel_latest(mailbox, debounce_id)

@@ -82,7 +82,7 @@ class MixedSends:
         self._active: Mapping[bytes, Mailbox] = host.active
         self._clock = host.clock
         self._counters = host.counters
-        self._ids = IdempotencyIds(host.clock, host.owner)
+        self._ids = IdempotencyIds(host.clock)
         self._window_ms = 1000 * host.settings.dedup_window_s
         self._capacity = CapacityLimits(host)
 

@@ -21,7 +21,6 @@ from broker_node.mailbox.staged_rows import read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, StepRow, step_key
 from broker_node.storage.records import verified_payload, with_checksum
-from mq9.common.config.features import EVICTED_TASKS
 from mq9.common.config.limits import TASK_DEDUP_WINDOW_S
 from mq9.protocol.headers import task_in, without_idempotency_id
 
@@ -58,7 +57,7 @@ def remember_task(
     if not task or until_ms <= mailboxes.clock.wall_ms():
         return
     has_idempotency_id = without_idempotency_id(header) != header
-    if not has_idempotency_id or mailboxes.owner.feature_level < EVICTED_TASKS:
+    if not has_idempotency_id:
         return
 
     key = _key(mailbox, msg_id)

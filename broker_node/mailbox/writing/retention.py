@@ -51,7 +51,6 @@ from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import TIERS, mailbox_range, shard_range, tier_range, unpack_u64
 from broker_node.storage.records import MessageMetadata, unpack_message, unpack_metadata
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.features import COUNTED_USERS
 from mq9.common.config.limits import (
     ACCOUNT_SHARE,
     GROUP_LAG_COUNT_MAX,
@@ -166,14 +165,12 @@ class Retention:
         advice = advice or self._unused_note(mailbox) + self._advice(mailbox)
         return error("MAILBOX_FULL", name=mailbox.name, reason=f"{limit}. {advice}")
 
-    def check_share(self, mailbox: Mailbox, account: str, size: int) -> str | None:
+    def check_share(self, mailbox: Mailbox, account: str, size: int) -> None:
         """Make space for `size` more bytes of a user's unused data (unused.py), or raise an error.
 
         A user may take only ACCOUNT_SHARE of the space that the others leave, so more than `size`
-        must be free. Returns the account to pass to `count_unused`.
+        must be free.
         """
-        if self._mailboxes.owner.feature_level < COUNTED_USERS:
-            return None
         own_bytes = unused_of(mailbox, account).size
         needed_bytes = int((own_bytes + size) / ACCOUNT_SHARE) - own_bytes
         if account and mailbox.size_bytes + needed_bytes > self._bytes_max:
@@ -182,7 +179,6 @@ class Retention:
                 f"({own_bytes} bytes); {_PURGE}"
             )
             self.make_space(mailbox, 0, needed_bytes, advice if own_bytes else "")
-        return account
 
     def make_space_for_burst(self, mailbox: Mailbox, messages: int) -> None:
         """Remove about as many messages as a burst brings to a mailbox with little space."""

@@ -70,12 +70,10 @@ from broker_node.storage.layout import (
     transfer_key,
     unpack_transfer_key,
     unpack_u64,
-    without_owner,
 )
 from broker_node.storage.object_rows import ObjectLink, message_link_key
 from broker_node.storage.records import verified_payload, with_checksum
 from mq9.common.base.shares import Shares
-from mq9.common.config.features import OWNED_IDS, TRANSFERS
 from mq9.common.config.limits import (
     TRANSFER_BYTES_MAX,
     TRANSFER_MESSAGES_MAX,
@@ -143,10 +141,6 @@ _batches: Final = msgspec.msgpack.Decoder(TransferBatch)
 
 class TransferOwner(Protocol):
     """The part of `PartitionOwner` that sends requests."""
-
-    @property
-    def feature_level(self) -> int:
-        """The feature level of the cluster."""
 
     def is_name_of_agent(self, address: str) -> bool:
         """Return whether callers use this text for an agent whose mailbox has another address."""
@@ -332,10 +326,6 @@ class Transfers:
             return
         if self._mailboxes.audit is not None:
             transfer = msgspec.structs.replace(transfer, actor=self._mailboxes.audit.actor)
-        if transfer.idempotency_id and self._owner.feature_level < OWNED_IDS:
-            transfer = msgspec.structs.replace(
-                transfer, idempotency_id=without_owner(transfer.idempotency_id)
-            )
         self._enqueue(pair, transfer, transfer.account or source.definition.account)
 
     def send_note(
@@ -575,11 +565,6 @@ class Transfers:
 
     def _check_queue(self, pair: SlotPair, account: str) -> None:
         """Raise UNAVAILABLE unless the queue to another slot can take a message of the account."""
-        if self._owner.feature_level < TRANSFERS:
-            raise error(
-                "UNAVAILABLE",
-                reason="messages to this mailbox need the newest release on all brokers",
-            )
         if not self._queue(pair).waiting.has_capacity(account):
             raise error(
                 "UNAVAILABLE",

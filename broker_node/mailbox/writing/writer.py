@@ -56,7 +56,6 @@ from broker_node.storage.records import (
     verified_payload,
     with_checksum,
 )
-from mq9.common.config.features import FAIR_KEYS
 from mq9.common.config.limits import COMMIT_OPS_MAX, TASK_DEDUP_WINDOW_S
 from mq9.errors import Mq9Error, error
 from mq9.nats.frames import Publish
@@ -394,7 +393,7 @@ class MessageWriter:
 
         if has_storage_or_key:
             digest = digest_in(header)
-            if digest and self.mailboxes.owner.feature_level >= FAIR_KEYS:
+            if digest:
                 stage_key(mailbox, tier, msg_id, digest)
         if message.expires_ms:
             mailbox.backend.put_expiry(message.expires_ms, ExpiryKind.MESSAGE, row_key)

@@ -37,12 +37,9 @@ export function reasonOf(message) {
 }
 
 /** One page of messages, which can be empty. `next` is the first id of the following one. */
-async function readPage(address, from_id, limit) {
+function readPage(address, from_id, limit) {
   const fields = { from_id, limit, paged: true, encoding: "base64" };
-  const page = await client.request(`MSG.QUERY.${address}`, fields);
-  const hasCursors = "last_msg_id" in page; // A leader of release 0.8 has none.
-  if (!hasCursors && page.messages.length) page.next = page.messages.at(-1).msg_id + 1;
-  return page;
+  return client.request(`MSG.QUERY.${address}`, fields);
 }
 
 /** `limit` messages from an id on, or all if there are fewer. */
@@ -57,7 +54,7 @@ export async function read(address, first, limit) {
 }
 
 /** The id of the latest message, for a user who may not describe the mailbox. */
-export const lastIdOf = async (address) => (await readPage(address, 1, 1)).last_msg_id ?? Infinity;
+export const lastIdOf = async (address) => (await readPage(address, 1, 1)).last_msg_id;
 
 /** The ids of the stored messages that are `wanted`, up to the id `last`. */
 export async function idsOf(address, last, wanted) {

@@ -291,12 +291,7 @@ async function history(span) {
   const charts = found && [
     chart("Messages per second", found, RATES),
     chart("Backlog", found, { ready: "Ready" }),
-    // Points from a broker of an earlier release have no tasks.
-    chart(
-      "Finished tasks per second",
-      { ...found, points: found.points.filter((each) => "tasks_failed" in each) },
-      TASK_RATES,
-    ),
+    chart("Finished tasks per second", found, TASK_RATES),
   ];
   return (
     found && h("section", h("div.bar.heading", h("h2", "History"), spans), h("div.charts", charts))

@@ -55,13 +55,13 @@ export class Steps {
     this.#path = `${address}.${id}`;
   }
 
-  /** Read the new rows. A broker of an earlier release has none, and neither has a trimmed task. */
+  /** Read the new rows. A trimmed task has none. */
   async read() {
     this.readMs = undefined;
     await this.#readRows()
       .then(() => this.#readValues())
       .then(() => this.#readSignals())
-      .catch(unless("UNAVAILABLE", "UNKNOWN_COMMAND", "TASK_EVICTED"));
+      .catch(unless("UNAVAILABLE", "TASK_EVICTED"));
   }
 
   async #readRows() {

@@ -116,11 +116,9 @@ async function read(address, id, known) {
   const tree = [];
   let reply;
   do {
-    reply = await client
-      .request(`TASK.TREE.${address}.${id}`, { after: reply?.next })
-      .catch(unless("UNKNOWN_COMMAND"));
-    tree.push(...(reply?.tasks ?? []));
-  } while (reply?.next);
+    reply = await client.request(`TASK.TREE.${address}.${id}`, { after: reply?.next });
+    tree.push(...reply.tasks);
+  } while (reply.next);
   const explain = async (node) => {
     const child = await client.request(`TASK.GET.${node.mail_address}.${node.task}`, {
       why: true,

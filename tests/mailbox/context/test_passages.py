@@ -8,7 +8,6 @@ import pytest
 
 from broker_node.mailbox.context.excerpts import only_permitted
 from broker_node.mailbox.context.passages import split
-from mq9.common.config.features import UTF8_CONTEXTS
 from mq9.common.config.limits import CONTEXT_PASSAGE_BYTES_MAX, CONTEXT_PASSAGE_BYTES_MIN
 from mq9.testing.broker import InProcessBroker
 from tests.cluster.in_process_cluster import InProcessCluster
@@ -165,17 +164,16 @@ def test_budget_is_used_for_any_script_and_format(talk, filler, fact, question):
     assert len(json.dumps(text, ensure_ascii=False).encode()) > 0.85 * 4096
 
 
-def test_context_is_ascii_during_a_rolling_upgrade(cluster):
+def test_context_in_utf_8_or_with_stored_escapes_is_filtered(cluster):
     talk = in_cluster(cluster)
     for number in range(20):
         talk.say(f"Проверка {number} прошла успешно.")
-    for level, is_ascii in ((UTF8_CONTEXTS - 1, True), (UTF8_CONTEXTS, False)):
-        for broker in cluster.brokers.values():
-            broker.feature_level = level
-        header = talk.header("Что дальше?", 1024)
-        assert (header.isascii(), len(header.encode()) > 800) == (is_ascii, True)
-        filtered = only_permitted(header.encode(), lambda text: "19" not in text)
-        assert len(filtered) < len(header.encode())
+    header = talk.header("Что дальше?", 1024).encode()
+    assert (header.isascii(), len(header) > 800) == (False, True)
+    of_release_0_7 = json.dumps(json.loads(header), separators=(",", ":")).encode()
+    filtered = only_permitted(header, lambda text: "19" not in text)
+    assert len(filtered) < len(header)
+    assert only_permitted(of_release_0_7, lambda text: "19" not in text) == filtered
 
 
 def test_a2a_objects_give_only_their_parts(talk):

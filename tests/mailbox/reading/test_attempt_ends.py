@@ -214,22 +214,6 @@ def test_one_ack_for_a_stored_attempt_and_a_new_batch(box: Box, first: str) -> N
     assert box.fetch() == [4]
 
 
-def test_no_file_stays_for_a_broker_of_level_3() -> None:
-    """As the next leader, it would never release the file."""
-    cluster = InProcessCluster("a")
-    cluster["a"].feature_level = 3
-    client = cluster["a"].client()
-    client.command("MAILBOX.CREATE", {"name": "box"})
-    file = File().put(client)
-    file.send(client, key="k")
-    [running] = fetch(client, fence=True)
-    client.send("box", b"new", key="k")
-    cluster.advance(1)
-    assert not file.exists(client)
-    assert report(client, running) == ""
-    cluster.close()
-
-
 def test_a_file_stays_until_the_last_group_has_finished(box: Box) -> None:
     file = File().put(box.client)
     file.send(box.client, key="k")

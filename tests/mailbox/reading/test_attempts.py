@@ -225,9 +225,6 @@ def test_hand_over_keeps_the_limit() -> None:
         assert ack(client, message, outcome="working") == ""
         cluster.advance(0.2)
         assert ack(client, message) == "DELIVERY_LOST"
-        for each in cluster.brokers.values():
-            each.feature_level = 2
-        assert client.send("box", b"x", max_deliver=1)["code"] == "UNAVAILABLE"
 
 
 @pytest.mark.parametrize(("has_fence", "factor"), [(True, 1), (False, 1000)])

@@ -1,14 +1,13 @@
 """For a group with fixed tags, other messages count neither for the lag nor for retention."""
 
 from contextlib import closing
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
 from broker_node.mailbox.reading.fixed_tags import CHECK_AFTER_S
 from broker_node.mailbox.reports.lag_reporter import REREAD_S, LagReporter
 from broker_node.storage.interface import Table
-from mq9.common.config.features import FIXED_TAGS
 from mq9.common.config.limits import GROUP_LAG_COUNT_MAX, SLOTS, TAG_BYTES_MAX
 from mq9.testing.broker import header_block
 from tests.access.tenant_clients import call
@@ -149,13 +148,6 @@ def test_restart_of_the_group_keeps_or_replaces_its_tags(box: TaggedBox) -> None
     box.broker.loop.run()
     assert box.fetch({"fixed": "other"}, force_deliver=True) == [2]
     assert "has the fixed tags 'other'" in member.decode(waiting)["error"]
-
-
-def test_fixed_tags_need_their_feature_level(box: TaggedBox) -> None:
-    cast(Any, box.broker.broker.cluster).feature_level = FIXED_TAGS - 1
-    reply = box.client.command("MSG.FETCH.box", {"group_name": "g", "tags": MINE})
-    assert "fixed tags need the newest release" in reply["error"]
-    assert box.command("MAILBOX.INFO.box")["groups"] == []
 
 
 def test_tags_inside_a_tenant(scene: BrokersWithUsers) -> None:

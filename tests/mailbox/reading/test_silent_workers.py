@@ -148,17 +148,6 @@ def test_a_new_leader_gives_a_frozen_worker_nothing(
     assert frozen.take() == [(1, 2)]
 
 
-def test_a_broker_of_the_previous_release_gets_no_probe() -> None:
-    site = WorkerCluster("a")
-    for broker in site.cluster.brokers.values():
-        broker.feature_level = 3
-    frozen = Worker(site, is_frozen=True).wait(window=1)
-    site.send()
-    site.cluster.advance(LEASE_S + 0.1)
-    assert frozen.take() == [(1, 1), (1, 2)]
-    site.cluster.close()
-
-
 @pytest.mark.slow
 def test_the_broker_pings_a_plain_nats_client(server: ServerProcess) -> None:
     sender, worker = server.raw(), server.raw()

@@ -11,8 +11,10 @@ from typing import Any
 import pytest
 
 from broker_node.access.rules.principal import OPERATOR_NAME, Author
+from broker_node.mailbox.model import Definition
 from broker_node.mailbox.state.approvals import is_approver
-from mq9.common.config.features import ANSWER_RECORDS
+from broker_node.mailbox.state.task_record import TaskRecord
+from broker_node.storage.layout import StepRow
 from mq9.common.config.limits import TASK_ANSWERS_MAX, TASK_MESSAGES_MAX
 from mq9.protocol.task_names import task_digest
 from mq9.testing.broker import InProcessClient, header_block
@@ -22,6 +24,7 @@ from tests.mailbox.tasks.task_mailboxes import Reply, TaskMailboxes
 from tests.mailbox.tasks.test_answerable import inbox
 from tests.protocols.amqp.simulated import Port, publication
 from tests.protocols.mqtt.simulated import SimulatedDevice
+from tests.support import old_rows
 from tests.support.later import BOSS_KEY, EVE_KEY
 
 FORGED = '{"user":"mallory","time_ms":1}'
@@ -341,28 +344,15 @@ def test_task_keeps_its_latest_records() -> None:
         desk.check_nothing_stays()
 
 
-@pytest.mark.slow
-def test_approvals_wait_for_the_end_of_a_rolling_upgrade() -> None:
-    with TaskMailboxes(is_cluster=True) as desk:
-        for broker in desk.brokers:
-            broker.feature_level = ANSWER_RECORDS - 1
-        good(desk.boss.command("MAILBOX.CREATE", {"name": "old"}))
-        good(send(desk.boss, to="old"))
-        run = desk.take("old")
-        assert "answers" not in desk.status(run, answers=True)
-        assert desk.ask(run, approvers=["boss"])["code"] == "UNAVAILABLE"
+def test_questions_of_release_0_10_are_indexed() -> None:
+    with TaskMailboxes() as desk:
+        run = desk.start()
         good(desk.ask(run))
-        webhook = {"url": "https://a.example", "console_url": "https://a.example"}
-        replies = (
-            desk.call("ANSWER", run, "boss", answer=1, on_behalf_of="Bob"),
-            send(desk.boss, to="old", task=run["task"], on_behalf_of="Bob"),
-            desk.boss.command("TASK.FIND", {"answerable": True}),
-            desk.boss.command("WEBHOOK.SET.old", webhook | {"events": ["task.question_asked"]}),
-        )
-        assert {each["code"] for each in replies} == {"UNAVAILABLE"}
-
-        for broker in desk.brokers:
-            broker.feature_level = ANSWER_RECORDS
+        store = desk.host.broker.store
+        old_rows.cut(store, Definition, "has_question_index")
+        old_rows.cut(store, TaskRecord, "answers")
+        old_rows.delete_step_rows(store, StepRow.ASKING, StepRow.NEW_QUESTIONS)
+        desk.restart()
         assert [each["task"] for each in inbox(desk, "boss")] == [run["task"]]
         good(desk.call("ANSWER", run, "boss", answer=1))
         assert (users(desk, run), inbox(desk, "boss")) == (["boss"], [])

@@ -1,12 +1,14 @@
 """TASK.DECIDE, the texts of a pause, and the search for tasks with replay warnings."""
 
 import pytest
+from msgspec.structs import replace
 
-from mq9.common.config.features import REPAIRS
+from broker_node.mailbox.state.task_record import TaskRecord
 from mq9.common.config.limits import PAUSE_CALL_CHARS_MAX, PAUSE_TEXT_BYTES_MAX
 from mq9.testing.broker import header_block
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.task_mailboxes import TaskMailboxes
+from tests.support import old_rows
 
 WORKER = {"journal": 2, "version": "v2"}
 TOKEN = "t" * PAUSE_CALL_CHARS_MAX
@@ -174,26 +176,17 @@ def test_tasks_with_warnings_are_listed_and_counted(desk):
     assert "only be true" in bulk(desk, "delete", warnings=False)["error"]
 
 
-@pytest.mark.slow
-def test_repairs_wait_for_the_end_of_a_rolling_upgrade():
-    with TaskMailboxes(is_cluster=True) as desk:
+def test_pause_of_release_0_7_has_no_call_to_decide():
+    with TaskMailboxes() as desk:
         desk.grant("eve may send box", "boss may manage $mailboxes.>")
-        for broker in desk.brokers:
-            broker.feature_level = REPAIRS - 1
         run = begin(desk)
         generation = pause(desk, run)
-        replies = (
-            decide(desk, run, "run", generation),
-            bulk(desk, "run"),
-            desk.call("CORRECT", run),
-            desk.boss.command("TASK.LIST.box", {"warnings": True}),
-            desk.boss.command("TASK.FIND", {"warnings": True}),
+        old_rows.rewrite(
+            desk.host.broker.store,
+            TaskRecord,
+            lambda record: replace(record, pause=replace(record.pause, call="")),
         )
-        assert {each["code"] for each in replies} == {"UNAVAILABLE"}
-        assert desk.ready(**WORKER) == []
-
-        for broker in desk.brokers:
-            broker.feature_level = REPAIRS
+        desk.restart()
         assert "cannot be decided" in decide(desk, run, "run", generation)["error"]
         good(desk.call("RESUME", run))
         good(decide(desk, run, "run", pause(desk, desk.take(**WORKER))))

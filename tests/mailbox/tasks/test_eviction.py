@@ -5,7 +5,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from mq9.common.config.features import EVICTED_TASKS
 from mq9.testing.work import ATOMIC_CALLS_MAX
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.commands import send
@@ -251,16 +250,6 @@ def test_agent_continues_on_a_full_disk() -> None:
             desk.flood(1, steps=20_000)
             desk.tick()
         assert desk.info()["bytes"] < 2 * SPACE
-
-
-def test_nothing_is_evicted_beside_an_older_broker() -> None:
-    with TightMailboxes(is_cluster=True) as desk:
-        for broker in desk.brokers:
-            broker.feature_level = EVICTED_TASKS - 1
-        assert "is full" in refusal(desk)
-        for broker in desk.brokers:
-            broker.feature_level = EVICTED_TASKS
-        desk.flood(3, steps=20_000)
 
 
 @pytest.mark.slow

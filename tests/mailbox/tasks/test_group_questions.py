@@ -1,15 +1,20 @@
 """The caller of a task group learns which of its tasks wait for an answer."""
 
+from contextlib import closing
 from typing import Any
 
+from broker_node.mailbox.state.task_record import TaskRecord
+from broker_node.mailbox.tasks.task_groups import GroupRecord
 from broker_node.storage.interface import Table
+from broker_node.storage.layout import TaskGroupRow
+from broker_node.storage.memory_store import MemoryStore
 from mq9.common.config.limits import TASK_GROUP_TASKS_MAX
-from mq9.testing.broker import InProcessClient
-from tests.cluster.in_process_cluster import InProcessCluster
+from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.mailbox.tasks.commands import fetch, send, update
 from tests.mailbox.tasks.task_groups import fill, status
 from tests.mailbox.unreliable import UnreliableSystem, rows
 from tests.mailbox.writing.large_files import world  # noqa: F401  # a fixture
+from tests.support import old_rows
 
 # ruff: noqa: F811  # the tests use this fixture
 
@@ -97,16 +102,17 @@ def test_event_of_a_waiting_task_replaces_its_question(world: UnreliableSystem) 
 
 
 def test_questions_from_before_an_upgrade_are_found() -> None:
-    cluster = InProcessCluster("a")
-    cluster["a"].feature_level = 3
-    client = cluster["a"].client()
-    client.command("MAILBOX.CREATE", {"name": "box"})
-    group = fill(client, 250)
-    messages = fetch(client, num_msgs=250)
-    for index in (3, 249):
-        ask(client, messages[index])
-    assert status(client, group, questions_after=0)["code"] == "UNAVAILABLE"
-    cluster["a"].feature_level = 4
-    ask(client, messages[5])
-    assert asking(client, group) == asking(client, group) == [5, 3, 249]
-    cluster.close()
+    with closing(InProcessBroker(store=MemoryStore(), embedding="none")) as broker:
+        client, store = broker.client(), broker.broker.store
+        client.command("MAILBOX.CREATE", {"name": "box"})
+        group = fill(client, 250)
+        messages = fetch(client, num_msgs=250)
+        for index in (3, 249):
+            ask(client, messages[index])
+        old_rows.cut(store, GroupRecord, "questions")
+        old_rows.cut(store, TaskRecord, "question")
+        old_rows.delete(store, Table.TASK_GROUP, lambda key: key[-9] == TaskGroupRow.QUESTION)
+        broker.restart()
+        client = broker.client()
+        ask(client, messages[5])
+        assert asking(client, group) == asking(client, group) == [5, 3, 249]

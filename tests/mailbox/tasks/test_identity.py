@@ -4,13 +4,16 @@ import json
 
 import pytest
 
+from broker_node.mailbox.model import Definition
+from broker_node.mailbox.state.task_record import TaskRecord
+from broker_node.storage.layout import StepRow
 from mq9.client.data.wire import IdSource
-from mq9.common.config.features import TASK_LABELS
 from mq9.protocol.task_names import quote_msg_id
 from mq9.testing.broker import header_block
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.commands import send
 from tests.mailbox.tasks.task_mailboxes import TaskMailboxes
+from tests.support import old_rows
 
 DAY_S = 86_400
 
@@ -156,19 +159,17 @@ def test_wrong_signal_opens_no_task(desk):
 
 @pytest.mark.slow
 def test_tasks_of_an_earlier_release_are_indexed():
-    with TaskMailboxes(is_cluster=True) as desk:
-        good(desk.boss.command("MAILBOX.REMOVE.box"))
-        for broker in desk.brokers:
-            broker.feature_level = TASK_LABELS - 1
-        good(desk.boss.command("MAILBOX.CREATE", {"name": "box"}))
+    with TaskMailboxes() as desk:
         tasks = [
             send(desk.eve, msg_id=f"order-{n}", tags=f"t{n % 2}", delay=n % 3 * 9 * DAY_S)["task"]
             for n in range(250)
         ]
-        assert desk.boss.command("TASK.LIST.box", {"tags": "t0"})["code"] == "UNAVAILABLE"
+        store = desk.host.broker.store
+        old_rows.cut(store, Definition, "has_task_index")
+        old_rows.cut(store, TaskRecord, "labels")
+        old_rows.delete_step_rows(store, StepRow.IDENTITY, StepRow.TAG)
+        desk.restart()
         desk.wait(2 * DAY_S)
-        for broker in desk.brokers:
-            broker.feature_level = TASK_LABELS
         assert send(desk.eve, msg_id="order-7")["code"] == "UNAVAILABLE"
         desk.wait(1)
         desk.restart()

@@ -6,7 +6,6 @@ from mq9.common.config.limits import (
     PAYLOAD_BYTES_HARD_MAX,
     TASK_SNAPSHOT_BYTES_MAX,
 )
-from tests.cluster.in_process_cluster import InProcessCluster
 from tests.mailbox.leaps import leap
 from tests.mailbox.tasks.commands import fetch, get, send, update
 from tests.mailbox.tasks.journals import save
@@ -93,14 +92,3 @@ def test_limits_and_invalid_content() -> None:
             "snapshot"
         ] == file.reference(type="json")
     broker.close()
-
-
-def test_cluster_with_an_earlier_release() -> None:
-    cluster = InProcessCluster("a")
-    cluster["a"].feature_level = 3
-    client = cluster["a"].client()
-    client.command("MAILBOX.CREATE", {"name": "box"})
-    send(client)
-    (message,) = fetch(client)
-    assert save(client, message, File(parts=PARTS).put(client))["code"] == "UNAVAILABLE"
-    cluster.close()

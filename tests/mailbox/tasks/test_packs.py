@@ -7,7 +7,6 @@ import pytest
 
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import StepRow
-from mq9.common.config.features import CONVERSATIONS
 from mq9.common.config.limits import OUTPUT_KEEP_S, PACK_BYTES_MAX, RECLAIM_TICK_S
 from mq9.testing.broker import header_block
 from tests.mailbox.leaps import leap
@@ -110,15 +109,6 @@ def test_failed_task_stays_as_a_retry_needs_it(desk: TaskMailboxes) -> None:
     desk.wait(1)
     good(desk.call("RETRY", run))
     assert desk.steps(desk.take())["steps"][0]["value"]["result"] == ANSWER
-
-
-def test_older_brokers_get_no_pack() -> None:
-    with TaskMailboxes(is_cluster=True) as desk:
-        for broker in desk.brokers:
-            broker.feature_level = CONVERSATIONS - 1
-        complete(desk, begin(desk))
-        desk.wait(1)
-        assert desk.info()["bytes"] > 4 * len(ANSWER)
 
 
 def test_task_with_a_corrupt_step_keeps_its_result_and_expires() -> None:

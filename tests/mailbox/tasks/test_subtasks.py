@@ -149,18 +149,3 @@ def test_full_tree_is_read_and_canceled_in_short_iterations() -> None:
             nodes = first["tasks"] + desk.call("TREE", parent, after=first["next"])["tasks"]
         assert [each["state"] for each in nodes] == ["canceled"] * (SUBTASKS_MAX + 1)
         desk.check_nothing_stays()
-
-
-def test_new_requests_wait_for_all_brokers() -> None:
-    with TaskMailboxes(is_cluster=True) as desk:
-        for broker in desk.brokers:
-            broker.feature_level = 5
-        run = desk.start()
-        replies = [
-            desk.submit(run),
-            desk.ask(run),
-            desk.answer(run, 1),
-            desk.call("RETRY", run),
-            send(desk.eve, files="x"),
-        ]
-        assert [each["code"] for each in replies] == ["UNAVAILABLE"] * 5

@@ -2,6 +2,7 @@
 
 import random
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
@@ -9,12 +10,15 @@ import pytest
 
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import delayed_key, pack_u64
+from broker_node.storage.memory_store import MemoryStore
 from broker_node.storage.records import pack_message, pack_state, unpack_state
 from mq9.protocol.message import StoredMessage
-from mq9.testing.broker import InProcessClient, header_block
+from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.mailbox.tasks.commands import fetch, get, send, states
 from tests.mailbox.unreliable import Cluster, OneBroker, UnreliableSystem, rows
+from tests.support import old_rows
+from tests.support.stored_keys import data_keys
 
 
 @pytest.fixture
@@ -329,14 +333,16 @@ def test_wrong_requests(broker: OneBroker) -> None:
     assert client.command("MAILBOX.MSG.box", b"x", header_block(delay=5)) == {"msg_id": -1}
 
 
-def test_cluster_with_an_earlier_release() -> None:
-    cluster = InProcessCluster("a")
-    cluster["a"].feature_level = 2
-    client = cluster["a"].client()
-    client.command("MAILBOX.CREATE", {"name": "box"})
-    assert client.send("box", b"x", delay=1) == {"error": "", "msg_id": -1}
-    assert send(client, delay=1)["code"] == "UNAVAILABLE"
-    assert client.command("TASKGROUP.CREATE.box", {"count": 1})["code"] == "UNAVAILABLE"
-    cluster.advance(1)
-    assert len(stored(client)) == 1
-    cluster.close()
+def test_message_of_release_0_1_without_a_delay_id_arrives() -> None:
+    with closing(InProcessBroker(store=MemoryStore(), embedding="none")) as broker:
+        broker.client().command("MAILBOX.CREATE", {"name": "box"})
+        broker.client().send("box", b"x", delay=1)
+        store, batch = broker.broker.store, Batch()
+        [key] = data_keys(store, Table.DELAYED)
+        without_id = StoredMessage(broker.clock.wall_ms(), 0, b"", b"", b"", b"", b"x")
+        batch.put(Table.DELAYED, key, pack_message(key, without_id))
+        store.commit(batch)
+        old_rows.delete(store, Table.DELAY_ID, bool)
+        broker.restart()
+        broker.advance(1)
+        assert len(stored(broker.client())) == 1
