@@ -18,8 +18,7 @@ import java.util.function.Function;
 public final class Agent implements AutoCloseable {
     private static final int TTL_S = 86_400; // an agent that stays away for a day is removed
 
-    volatile String leaseId =
-            ""; // of the lease to which the broker has attached it; empty with an older broker
+    volatile String leaseId = ""; // of the lease to which the broker has attached it
     volatile boolean isReportDue; // the broker may lack its latest report
     volatile boolean isUnavailable; // its latest report says that its last worker has failed
 
@@ -36,7 +35,6 @@ public final class Agent implements AutoCloseable {
     private final Event closing = new Event();
     private final ReentrantLock registration =
             new ReentrantLock(); // no REGISTER may follow the UNREGISTER
-    private volatile boolean isTracked; // older brokers know no instances
     private volatile boolean hasWarned;
     private volatile Runnable release = () -> {}; // ends this instance in OwnAgents
 
@@ -127,7 +125,6 @@ public final class Agent implements AutoCloseable {
             throw failure;
         }
         declarations.onRegistered(reply);
-        isTracked = reply.has("instances");
         if (reply.map().get("other_programs") instanceof List<?> programs && !programs.isEmpty()) {
             warnOf(String.valueOf(programs.get(0)));
         }
@@ -149,16 +146,6 @@ public final class Agent implements AutoCloseable {
         Map<String, String> headers = new LinkedHashMap<>(some);
         headers.putAll(more);
         return headers;
-    }
-
-    /** Whether no other instance has registered. An older broker would unregister it too. */
-    private boolean isOnlyInstance() {
-        String pattern =
-                name.endsWith("*") ? name + "*" : name; // a star at the end stands for any text
-        return client.call("AGENT.DISCOVER", Map.of("name", pattern)).list("agents").stream()
-                .anyMatch(agent ->
-                        agent.number("revision") == 1
-                                && instance.equals(agent.map().get("instance")));
     }
 
     /**
@@ -233,9 +220,7 @@ public final class Agent implements AutoCloseable {
         client.heartbeats.agents.remove(this);
         registration.lock();
         try {
-            if (isTracked || isOnlyInstance()) {
-                client.agentUnregister(identity());
-            }
+            client.agentUnregister(identity());
         } catch (Mq9Exception.NotFound repeated) {
             return; // a repeated request does not find the agent any more
         } catch (Mq9Exception failure) {

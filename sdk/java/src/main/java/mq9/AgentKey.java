@@ -1,8 +1,6 @@
 package mq9;
 
 import java.io.IOException;
-import java.nio.ByteBuffer;
-import java.nio.charset.Charset;
 import java.nio.charset.StandardCharsets;
 import java.nio.file.FileAlreadyExistsException;
 import java.nio.file.Files;
@@ -98,24 +96,16 @@ final class AgentKey {
     private static String read(Path file) {
         String text;
         try {
-            text = decode(Files.readAllBytes(file));
+            text = TextFiles.decode(Files.readAllBytes(file));
         } catch (NoSuchFileException missing) {
             return "";
         } catch (IOException failure) {
             throw Mq9Exception.invalidRequest("cannot read " + file + ": " + failure);
         }
-        if (text.indexOf('\0') >= 0) {
-            throw Mq9Exception.invalidRequest("cannot read " + file + ": save the file as UTF-8");
+        if (text == null || text.indexOf('\0') >= 0) {
+            throw Mq9Exception.invalidRequest("cannot read " + file + ": " + TextFiles.ADVICE);
         }
         return text.strip();
-    }
-
-    /** The text of a file without its byte-order mark. Editors also write UTF-16. */
-    private static String decode(byte[] data) throws IOException {
-        int mark = data.length < 2 ? 0 : (data[0] & 0xff) << 8 | data[1] & 0xff;
-        boolean isUtf16 = mark == 0xfffe || mark == 0xfeff;
-        Charset encoding = isUtf16 ? StandardCharsets.UTF_16 : StandardCharsets.UTF_8;
-        return encoding.newDecoder().decode(ByteBuffer.wrap(data)).toString().replace("\ufeff", "");
     }
 
     /** Creates the file with a random key, unless another program is faster. */

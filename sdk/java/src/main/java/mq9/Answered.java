@@ -7,7 +7,7 @@ import java.util.Map;
  * Who has answered a question, and when.
  *
  * @param user the authenticated user, or an empty text
- * @param time by the clock of the broker; null if an older broker or worker has left no record
+ * @param time by the clock of the broker; null if the stored answer has no record
  * @param onBehalfOf the person for whom that user says it has answered, or an empty text. Nobody
  *     has checked it
  * @param isDefault the deadline of the question has given the answer

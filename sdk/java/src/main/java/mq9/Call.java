@@ -23,7 +23,7 @@ final class Call {
     Map<String, String> args = Map.of(); // each argument, by its name
     String captured = ""; // what else tells it from equal calls, such as the time of a sleep
     String work = ""; // the name of a step's function. A lambda has none that lasts
-    String shape = ""; // the field names in the input. Only workers of release 0.7 read it
+    String shape = ""; // the field names in the input. A replay tells steps apart by them
     Object unseen; // stands for what the call uses and no argument describes; or null
 
     // Where the call comes from.

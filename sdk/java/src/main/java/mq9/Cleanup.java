@@ -56,9 +56,7 @@ final class Cleanup implements Waits.Ending {
     /** See {@link RunningTask#onAbort}. The row tells the broker that the task needs a clean-up. */
     static void add(Run run, Step.Plan plan) {
         run.beginWait("onAbort");
-        if (Editions.has(Editions.KEY_WAITS)) {
-            run.link.needsRecipients = true;
-        }
+        run.link.needsRecipients = true;
         run.becomeDurable();
         Call call = run.describe(Row.CLEANUP, plan.name(), plan.input());
         call.isPlaced = true;

@@ -324,7 +324,7 @@ public class Commands {
         if (reply.flag("is_agent_name")) {
             names.useAsAddress(address);
         }
-        boolean isNew = !reply.has("is_new") || reply.flag("is_new");
+        boolean isNew = reply.flag("is_new");
         Duration ttl = Duration.ofSeconds(reply.number("ttl"));
         return new Mailbox(
                 address, Wire.publicAddress(address), isNew, ttl, reply.time("expires_at"));
@@ -550,7 +550,7 @@ public class Commands {
 
     /**
      * Returns the fetched messages, and the length of the lease: as requested, or as the mailbox
-     * defines it. Older brokers do not say it.
+     * defines it.
      */
     final Wire.Batch fetchLeased(String mailAddress, FetchOptions options) {
         return fetchLeased(mailAddress, options, () -> false);
@@ -559,16 +559,7 @@ public class Commands {
     /** {@code hasWork} tells whether the caller still works on messages of an earlier FETCH. */
     final Wire.Batch fetchLeased(
             String mailAddress, FetchOptions options, BooleanSupplier hasWork) {
-        try {
-            return atMailbox(mailAddress, address -> fetchOnce(address, options, hasWork));
-        } catch (Mq9Exception refusal) {
-            // An older broker rejects the form of fixed tags.
-            if (refusal.text().endsWith("got `object` - at `$.tags`")) {
-                throw Mq9Exception.invalidRequest(
-                        "the broker knows no fixed tags, and must be upgraded");
-            }
-            throw refusal;
-        }
+        return atMailbox(mailAddress, address -> fetchOnce(address, options, hasWork));
     }
 
     private Wire.Batch fetchOnce(
@@ -664,7 +655,7 @@ public class Commands {
             body.put("mode", "single");
         }
         if (body.containsKey("outcome") && !body.get("outcome").equals("working")) {
-            body.put("nack", true); // for brokers that do not know `outcome`
+            body.put("nack", true);
         }
         if (body.containsKey("sends") && (msgIds.isEmpty() || msgIds.size() > ACK_IDS_MAX)) {
             throw Mq9Exception.invalidRequest(
@@ -674,7 +665,7 @@ public class Commands {
         Mq9Exception lost = null;
         for (int first = 0; first < msgIds.size(); first += ACK_IDS_MAX) {
             List<Long> batch = msgIds.subList(first, Math.min(first + ACK_IDS_MAX, msgIds.size()));
-            body.put("msg_id", batch.getLast()); // older brokers know no other field
+            body.put("msg_id", batch.getLast()); // the broker's fast path needs it too
             if (options != null) {
                 body.put("msg_ids", batch);
             }
@@ -848,9 +839,6 @@ public class Commands {
         }
         Fields reply = post(address, input, options, headers, head);
         connection.spans.onSent(span, address, reply);
-        if (signal != null && !reply.has("signal")) {
-            throw TaskSearch.tooOld("store a signal with a task, and has stored only the task");
-        }
         return submitted(address, reply, options, head);
     }
 
@@ -1128,13 +1116,7 @@ public class Commands {
         body.put("events", events);
         body.put("console_url", consoleUrl);
         body.values().removeIf(value -> value == null);
-        Webhook webhook = Webhook.from(call("WEBHOOK.SET", body, mailAddress).object("webhook"));
-        if (events != null
-                && !webhook.events().containsAll(events)) { // an older broker ignores them
-            throw Mq9Exception.unavailable(
-                    "webhooks for questions need the newest release on all brokers");
-        }
-        return webhook;
+        return Webhook.from(call("WEBHOOK.SET", body, mailAddress).object("webhook"));
     }
 
     /**
@@ -1158,11 +1140,10 @@ public class Commands {
      * Registers or replaces an agent. The card has {@code name} or {@code mailbox}, and any fields
      * that describe it. Without {@code mailbox}, the broker makes the address from the name.
      *
-     * @return the address to which others send; null if the broker is an older one
+     * @return the address to which others send
      */
     public String agentRegister(Map<String, ?> card) {
-        Fields reply = register(card, Map.of());
-        return reply.has("mailbox") ? reply.text("mailbox") : null;
+        return register(card, Map.of()).text("mailbox");
     }
 
     final Fields register(Map<String, ?> card, Map<String, String> headers) {
@@ -1287,18 +1268,9 @@ public class Commands {
             body.put(isText ? "text" : "semantic", query);
         }
         Fields reply = call(timeout.multipliedBy(MODEL_WAITS), null, "AGENT.DISCOVER", body);
-        List<Fields> found = reply.list("agents");
-        boolean isVerifiedOnly = options.get("verified", false); // older brokers ignore the filter
         List<Map<String, Object>> agents =
-                found.stream()
-                        .map(Fields::plain)
-                        .filter(agent ->
-                                !isVerifiedOnly || Boolean.TRUE.equals(agent.get("verified")))
-                        .toList();
-        Agents page =
-                new Agents(
-                        agents,
-                        agents.size() < found.size() ? agents.size() : reply.number("total"));
+                reply.list("agents").stream().map(Fields::plain).toList();
+        Agents page = new Agents(agents, reply.number("total"));
         return reply.flag("partial") ? page.asPartial() : page;
     }
 

@@ -132,7 +132,7 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
         spans = new Spans(tracing == null ? Mq9Tracing.detected() : tracing);
         tracker = new HealthTracker(where, options.get("onConnection", null));
         try {
-            dialer = new Dialer(servers, options);
+            dialer = new Dialer(servers, inbox, options);
             use(dialer.connect(servers.configured()));
         } catch (IOException failure) {
             throw connectError(failure);
@@ -155,6 +155,9 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
     private Mq9Exception connectError(IOException failure) {
         if (failure instanceof Link.Rejected rejected && rejected.isForCredentials()) {
             return forbidden("the server rejected these credentials", failure);
+        }
+        if (failure instanceof ReleaseCheck.TooOld) {
+            return new Mq9Exception.RequestError("BROKER_TOO_OLD", failure.getMessage());
         }
         String cause = DialFailures.describe(failure);
         Mq9Exception error =

@@ -64,7 +64,6 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     private boolean
             isReplyMissing; // of the last FETCH: it may have leased messages to this connection
     private volatile Window window; // only the thread that fetches changes it, and the next field
-    private int refusedBy; // the connection whose broker has no windows
 
     /** A message wakes only one worker. At the end, each wakes the next one. */
     private final Semaphore hasMessages = new Semaphore(0);
@@ -493,10 +492,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
 
     /** Returns false if this consumer needs ordinary FETCHes. */
     private boolean openWindow() {
-        boolean isPossible =
-                !isUntilEmpty
-                        && inflight.workers <= FETCH_MESSAGES_MAX
-                        && refusedBy != client.connection.generation.get();
+        boolean isPossible = !isUntilEmpty && inflight.workers <= FETCH_MESSAGES_MAX;
         Duration lifetime =
                 Duration.ofMillis(Math.max(WAIT.toMillis(), options.get("max_wait_ms", 0L)));
         return keeper.locked(() -> {
@@ -532,7 +528,6 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
             // Not while the workers have messages: a FETCH without hold would end their renewed
             // leases.
             isReplyMissing = window.isBroken && keeper.locked(inflight::isIdle);
-            refusedBy = window.isRefused ? window.generation : refusedBy;
             window = null;
         }
     }
@@ -579,17 +574,14 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         return messages.size();
     }
 
-    /**
-     * Messages of a window have arrived. Only those of a broker without windows have no subject for
-     * their outcome.
-     */
-    void onPushed(Window source, List<Message> messages, String outcome) {
+    /** A message of a window has arrived, with the subject for its outcome. */
+    void onPushed(Window source, Message message, String outcome) {
         boolean isChanged =
                 keeper.locked(() ->
-                        take(messages, source.generation, source, outcome)
-                                || (!outcome.isEmpty() && source.onTaken(messages.get(0)))
+                        take(List.of(message), source.generation, source, outcome)
+                                || source.onTaken(message)
                                 || inflight.isUnbuffered);
-        wakeWorkers(messages.size());
+        wakeWorkers(1);
         if (isChanged) {
             hasCapacity.set();
         }

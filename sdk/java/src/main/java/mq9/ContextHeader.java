@@ -28,7 +28,7 @@ final class ContextHeader {
                     context.list("messages").stream().map(ContextHeader::earlier).toList();
             message.contextOmitted = omitted;
         } catch (IllegalArgumentException | Mq9Exception unknownForm) {
-            // An older broker delivers the number of the sender.
+            // A message that an earlier release has stored can have the number of its sender.
         }
     }
 

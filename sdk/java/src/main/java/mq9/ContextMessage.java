@@ -12,13 +12,8 @@ import java.time.Instant;
  * @param text its payload
  * @param cut whether the broker has shortened the text
  * @param summary whether it is the summary of the session
- * @param role who speaks: {@code caller}, {@code agent} or {@code note}; empty from an older broker
+ * @param role who speaks: {@code caller}, {@code agent} or {@code note}; empty if the stored
+ *     context names none
  */
 public record ContextMessage(
-        long id, Instant time, String to, String text, boolean cut, boolean summary, String role) {
-    /** A message without a role. */
-    public ContextMessage(
-            long id, Instant time, String to, String text, boolean cut, boolean summary) {
-        this(id, time, to, text, cut, summary, "");
-    }
-}
+        long id, Instant time, String to, String text, boolean cut, boolean summary, String role) {}

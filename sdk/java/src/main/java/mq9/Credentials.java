@@ -120,13 +120,12 @@ final class Credentials {
         }
     }
 
-    /** UTF-8, or UTF-16 with a byte-order mark, as Windows PowerShell writes it. */
     private static String text(String path) throws Unreadable {
-        byte[] content = bytes(path);
-        String raw = new String(content, StandardCharsets.ISO_8859_1);
-        boolean isUtf16 = raw.startsWith("\u00FF\u00FE") || raw.startsWith("\u00FE\u00FF");
-        return withoutByteOrderMark(
-                new String(content, isUtf16 ? StandardCharsets.UTF_16 : StandardCharsets.UTF_8));
+        String text = TextFiles.decode(bytes(path));
+        if (text == null) {
+            throw new Unreadable("cannot read " + path + ": " + TextFiles.ADVICE);
+        }
+        return text;
     }
 
     private static String withoutByteOrderMark(String text) {

@@ -80,7 +80,7 @@ final class Decisions {
      */
     static long synchronizedClockMs(Run run) {
         TaskLink link = run.link;
-        if (link.hasTask() && !link.isSealed() && run.store.format == 0) {
+        if (link.hasTask() && !link.isSealed() && !run.store.hasClock) {
             run.store.onReply(
                     run.waits.work(() -> link.read("TASK.STEPS", link.name(), Map.of("limit", 1))));
         }

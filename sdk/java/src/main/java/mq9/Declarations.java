@@ -36,15 +36,11 @@ final class Declarations {
         }
     }
 
-    /** Warns of each declaration that the reply does not confirm. */
+    /** Warns if the reply does not confirm the replacement. */
     void onRegistered(Fields reply) {
         if (!replaces.isEmpty() && !reply.flag("replaced")) {
-            String reason = "an exclusion prevents it, or the broker is too old";
-            Connection.log("the agent " + replaces + " is not replaced: " + reason, null);
-        }
-        if (isTemporary && !reply.flag("temporary")) {
-            String text = "the broker is too old for a temporary agent, and will keep its card";
-            Connection.log(text, null);
+            Connection.log(
+                    "the agent " + replaces + " is not replaced: an exclusion prevents it", null);
         }
         replaces = ""; // A later registration must not undo a rollback.
     }

@@ -81,6 +81,9 @@ final class DialFailures {
         if (failure instanceof Credentials.Unreadable) {
             return 4;
         }
+        if (failure instanceof ReleaseCheck.TooOld) {
+            return 3;
+        }
         if (failure instanceof Link.Rejected rejected) {
             return rejected.isForCredentials() ? 3 : 2;
         }

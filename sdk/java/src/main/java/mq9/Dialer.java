@@ -38,6 +38,7 @@ final class Dialer {
     private final Servers servers;
     private final TlsSettings tls;
     private final Login login;
+    private final String inbox; // of the connection; it ends with a dot
     private final Callable<String> tokenSupplier; // or null
     private final Duration timeout;
     private final Duration greetingTime;
@@ -46,8 +47,9 @@ final class Dialer {
     private final Set<Race> races = ConcurrentHashMap.newKeySet();
     private volatile boolean isClosed;
 
-    Dialer(Servers servers, ConnectOptions options) throws Credentials.Unreadable {
+    Dialer(Servers servers, String inbox, ConnectOptions options) throws Credentials.Unreadable {
         this.servers = servers;
+        this.inbox = inbox;
         tls = new TlsSettings(options, servers.configured());
         login = new Login(options);
         tokenSupplier = options.get("tokenSupplier", null);
@@ -282,6 +284,7 @@ final class Dialer {
             Future<?> deadline = after(timeout, link::abort);
             try {
                 link.logIn(fields);
+                ReleaseCheck.run(link, inbox);
                 onLogin(link);
             } finally {
                 deadline.cancel(false);

@@ -45,8 +45,8 @@ final class Draining {
     }
 
     /**
-     * Whether another worker can continue the task. True also if the broker cannot say: a hand-over
-     * repeats no step.
+     * Whether another worker can continue the task. True also if the broker does not reply: a
+     * hand-over repeats no step.
      */
     private boolean hasSuccessor() {
         try {

@@ -56,7 +56,6 @@ record HandOver(RunningTask task, Snapshot snapshot) implements Waits.Ending {
             Snapshot.Asked asked = asking.question;
 
             body.put("ask", asked.rules);
-            asked.call = run.store.isUnordered() ? 0 : asked.call;
 
             // A JavaScript caller of release 0.7 cannot answer a sealed question that has a key.
             // The key matters only if another wait can resume the task while the question is open.

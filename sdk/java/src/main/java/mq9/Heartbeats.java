@@ -106,7 +106,7 @@ final class Heartbeats {
         if (leased.isEmpty()) {
             return;
         }
-        long count = 0; // with an older broker
+        long count;
         try {
             Fields reply =
                     client.withTimeout(INTERVAL).call("AGENT.KEEPALIVE", Map.of("lease", lease));
@@ -115,12 +115,9 @@ final class Heartbeats {
             }
             count = reply.number("agents");
         } catch (Mq9Exception failure) {
-            if (!failure.code().equals("UNKNOWN_COMMAND")) {
-                Connection.log(
-                        "cannot send the heartbeat of " + leased.size() + " agents; retrying",
-                        failure);
-                return;
-            }
+            Connection.log(
+                    "cannot send the heartbeat of " + leased.size() + " agents; retrying", failure);
+            return;
         }
         if (count < leased.stream().filter(agents::contains).count()) {
             leased.forEach(agent -> agent.leaseId = "");

@@ -1,7 +1,6 @@
 package mq9;
 
 import java.io.IOException;
-import java.nio.charset.StandardCharsets;
 import java.nio.file.Files;
 import java.nio.file.InvalidPathException;
 import java.nio.file.Path;
@@ -142,7 +141,6 @@ final class KeyFiles {
         }
     }
 
-    /** A file in UTF-8, or in UTF-16 with a byte-order mark, as PowerShell writes it. */
     private static String readText(String name) {
         byte[] data;
         try {
@@ -150,14 +148,10 @@ final class KeyFiles {
         } catch (IOException | InvalidPathException failure) {
             throw Mq9Exception.invalidRequest("cannot read " + name + ": " + failure);
         }
-        int mark = data.length < 2 ? 0 : (data[0] & 0xff) << 8 | data[1] & 0xff;
-        String text =
-                mark == 0xFEFF || mark == 0xFFFE
-                        ? new String(data, StandardCharsets.UTF_16)
-                        : Json.decode(data);
+        String text = TextFiles.decode(data);
         if (text == null) {
             throw Mq9Exception.invalidRequest(
-                    "cannot read " + name + ": it is not a text; save the file as UTF-8");
+                    "cannot read " + name + ": it is not a text; " + TextFiles.ADVICE);
         }
         return text;
     }

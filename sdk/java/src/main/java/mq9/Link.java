@@ -183,6 +183,7 @@ final class Link {
     boolean mayHaveBeenTooSlow(IOException failure) {
         return wasTlsSlow
                 && !(failure instanceof Rejected)
+                && !(failure instanceof ReleaseCheck.TooOld)
                 && !(failure instanceof Credentials.Unreadable)
                 && !(failure.getCause() instanceof CertificateException);
     }
@@ -210,6 +211,16 @@ final class Link {
         readUntil("PONG");
     }
 
+    /** Sends one request between {@link #logIn} and {@link #run}, and reads its reply. */
+    Frame request(String subject, String replyTo, byte[] payload) throws IOException {
+        OutputStream output = new BufferedOutputStream(socket.getOutputStream());
+        // The subscription ends after one message. That of the connection has the id 1.
+        output.write(Frames.line("SUB " + replyTo + " 0\r\nUNSUB 0 1"));
+        output.write(Frames.publish(subject, replyTo, Frames.EMPTY, payload));
+        output.flush();
+        return readUntil("MSG");
+    }
+
     private void startWebSocket() throws IOException {
         if (server.hasTlsScheme()) {
             startTls();
@@ -235,8 +246,12 @@ final class Link {
         }
     }
 
-    private void readUntil(String verb) throws IOException {
-        while (!read().verb().equals(verb)) {
+    private Frame readUntil(String verb) throws IOException {
+        while (true) {
+            Frame frame = read();
+            if (frame.verb().equals(verb)) {
+                return frame;
+            }
             if (rejection != null) {
                 throw new Rejected(rejection);
             }

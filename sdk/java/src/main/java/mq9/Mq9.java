@@ -31,10 +31,9 @@ public final class Mq9 {
      * @throws Mq9Exception.UnavailableError if no server answers
      * @throws Mq9Exception.Forbidden if a server rejects the credentials
      * @throws Mq9Exception.RequestError if a credential, a key file or the list of agents cannot be
-     *     read
+     *     read; with the code {@code BROKER_TOO_OLD}, if the broker is older than release 0.11
      */
     public static Client connect(String servers, ConnectOptions options) {
-        Editions.current(); // An unknown edition must fail here, and not in the middle of a task.
         ConnectOptions complete = Environment.complete(servers, options);
         Sealer sealer = new Sealer(complete);
         Connection connection = new Connection(servers, complete);

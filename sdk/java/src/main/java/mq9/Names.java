@@ -145,22 +145,14 @@ final class Names {
                 || text.startsWith(Mq9.CAPABILITY)) {
             return text;
         }
-        String address = text;
+        String address;
         try {
             Fields reply = client.call("AGENT.RESOLVE", request);
             address = reply.has("mail_address") ? reply.text("mail_address") : text;
-        } catch (
-                Mq9Exception.RequestError
-                        unknown) { // the request with the text gets the error that the program
-            // expects
-            if (!unknown.code().equals("UNKNOWN_COMMAND")) {
-                addresses.remove(text);
-                return text;
-            }
-        }
-        // An older broker looks for a local agent with this name, which must not get remote mail.
-        if (text.contains("@") && !address.contains("@")) {
-            address = text;
+        } catch (Mq9Exception.RequestError unknown) {
+            // The request with the text gets the error that the program expects.
+            addresses.remove(text);
+            return text;
         }
         if (addresses.size() >= KNOWN_MAX
                 && !addresses.entrySet().removeIf(each -> each.getKey().equals(each.getValue()))) {

@@ -220,9 +220,7 @@ final class OpenCall {
     /** A question and its answer pass only between runs, so a busy branch must let the run end. */
     private void yieldToQuestion() {
         Duration age = run.waits.questionAge();
-        if (age.compareTo(Waits.QUESTION_MAX) <= 0
-                || run.link.isSealed()
-                || run.store.isUnordered()) {
+        if (age.compareTo(Waits.QUESTION_MAX) <= 0 || run.link.isSealed()) {
             return;
         }
         beginWaiting();

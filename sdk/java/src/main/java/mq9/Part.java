@@ -13,7 +13,7 @@ package mq9;
 public record Part(String kind, Object value, long omitted) {
     private static final AddedFields<Part, String> CURSOR = new AddedFields<>("");
 
-    /** The position behind this item, for {@link StreamOptions#after}. An older broker has none. */
+    /** The position behind this item, for {@link StreamOptions#after}. */
     public String cursor() {
         return CURSOR.of(this);
     }

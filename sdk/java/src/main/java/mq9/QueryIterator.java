@@ -5,14 +5,12 @@ import java.util.List;
 /** The messages of a query, up to the one that is the newest at the first request. */
 final class QueryIterator extends BatchIterator<Message> {
     private final QueryPages pages;
-    private final boolean hasKey;
     private long countLeft;
     private long endId = Long.MAX_VALUE;
     private boolean isComplete;
 
     QueryIterator(QueryPages pages, QueryOptions options) {
         this.pages = pages;
-        hasKey = options.fields.containsKey("key");
         countLeft = options.<Number>get("limit", Long.MAX_VALUE).longValue();
     }
 
@@ -22,24 +20,15 @@ final class QueryIterator extends BatchIterator<Message> {
             return null;
         }
         Wire.Batch page = pages.read();
-        if (page.lastMsgId() != null) {
-            endId = page.endId() != null ? page.endId() : Math.min(endId, page.lastMsgId());
-            pages.endAt(endId);
-        }
+        endId = page.endId() != null ? page.endId() : Math.min(endId, page.lastMsgId());
+        pages.endAt(endId);
         List<Message> messages =
                 page.messages().stream()
                         .filter(each -> each.msgId() <= endId)
                         .limit(countLeft)
                         .toList();
         countLeft -= messages.size();
-        // A key has at most one message.
-        isComplete = countLeft == 0 || pages.fromId > endId || hasKey;
-        if (pages.isStalled && !isComplete) {
-            if (!pages.hasLaterMessage()) {
-                return null;
-            }
-            pages.skipEmptyPage();
-        }
+        isComplete = countLeft == 0 || page.next() == null || pages.fromId > endId;
         return messages;
     }
 }

@@ -50,11 +50,6 @@ final class Retries {
             // Repeating an error that the exception does not name could pay by card after a
             // fallback has paid by wallet.
             failures.keySet().stream().filter(causes::contains).forEach(voided::add);
-            // Only release 0.8 has done that.
-            boolean repeatsAll = !Editions.has(Editions.NAMED_RETRIES) && Editions.current() == 8;
-            if (repeatsAll && causes.isEmpty()) {
-                failures.keySet().stream().filter(Call::hasError).forEach(voided::add);
-            }
         }
         // An error cancels the other branches of its group. If it runs again, so must they.
         long first =

@@ -68,7 +68,7 @@ final class Row {
         return new Label(CALLS, "", 0).row(CALLS, null);
     }
 
-    /** An older broker does not know these kinds. */
+    /** Whether the row serves only the replay, and belongs to no call. */
     boolean isAboutReplay() {
         return kind.equals(CALLS) || kind.equals(WARNING) || kind.equals(REPAIR);
     }

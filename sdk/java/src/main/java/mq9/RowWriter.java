@@ -12,7 +12,6 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ConcurrentLinkedDeque;
 import java.util.function.Supplier;
 import java.util.stream.Stream;
-import mq9.Mq9Exception.TaskFailed;
 
 /**
  * Writes the rows of a run in their order. One request is in flight, and the rows that collect
@@ -145,35 +144,16 @@ final class RowWriter {
         Row first = queue.element().row;
         first.order = Stream.concat(orphans.stream(), first.order.stream()).toList();
         orphans = List.of();
-        if (store.isUnordered() && queueMarkersOf(first)) {
-            return;
-        }
-        if (store.isUnordered() && first.isAboutReplay()) {
-            queue.remove().stored.complete(null);
-            return;
-        }
         List<Map<String, Object>> items = new ArrayList<>();
         try {
             Fields reply = link.ownCall(() -> send(items));
-            List<Row> written = new ArrayList<>();
             for (int behind = items.size() - 1; behind >= 0; behind--) {
-                Write write = queue.remove();
-                written.add(write.row);
-                onStored(write, reply.number("last_step") - behind, reply.number("now_ms"));
-            }
-            if (store.isUnordered()) { // the reply to the first write has shown it
-                written.forEach(this::queueMarkersOf);
+                onStored(
+                        queue.remove(), reply.number("last_step") - behind, reply.number("now_ms"));
             }
         } catch (RuntimeException | Error failure) { // the call gets it
             onRefused(items.size(), failure);
         }
-    }
-
-    /** The patch markers of a row become the next rows. Returns false if it has none. */
-    private boolean queueMarkersOf(Row row) {
-        List<Row> markers = UnorderedJournal.takeMarkerRows(row);
-        markers.forEach(marker -> queue.addFirst(new Write(marker)));
-        return !markers.isEmpty();
     }
 
     /** Fills the list with the next rows, and sends them. */
@@ -184,11 +164,7 @@ final class RowWriter {
             Map<String, Object> item = store.item(write.row);
             item.putAll(write.times);
             sizeBytes += Bytes.utf8(Json.write(item)).length;
-            boolean isAlone =
-                    aloneCount > 0
-                            || !write.sends.isEmpty()
-                            || sizeBytes > bytesMax
-                            || store.isUnordered();
+            boolean isAlone = aloneCount > 0 || !write.sends.isEmpty() || sizeBytes > bytesMax;
             if (items.isEmpty() || !isAlone) {
                 items.add(item);
             }
@@ -202,12 +178,7 @@ final class RowWriter {
         Map<String, Object> body = Send.request(queue.element().sends);
         body.put("steps", items);
         Fields reply = link.sendUpdate(body, headers);
-        if (!reply.has("last_step")) {
-            throw new TaskFailed(
-                    "the broker cannot store steps: upgrade it, and then retry the task");
-        }
         store.onReply(reply);
-        store.format = store.format == 0 ? Math.max(reply.number("journal"), 1) : store.format;
         return reply;
     }
 
@@ -232,12 +203,8 @@ final class RowWriter {
 
     private void onRefused(int count, Throwable failure) {
         Row row = queue.element().row;
-        boolean isInvalid =
-                failure instanceof Mq9Exception error && error.code().equals("INVALID_REQUEST");
         if (count > 1) {
             aloneCount = count;
-        } else if (isInvalid && row.isAboutReplay() && store.format == 0) {
-            store.format = Journal.FORMAT - 1;
         } else {
             orphans =
                     row.order.stream()

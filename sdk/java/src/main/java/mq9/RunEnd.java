@@ -1,6 +1,5 @@
 package mq9;
 
-import java.time.Duration;
 import java.util.Collections;
 import java.util.IdentityHashMap;
 import java.util.LinkedHashSet;
@@ -14,9 +13,6 @@ import mq9.Mq9Exception.TaskFailed;
 
 /** What the end of a function means for its journal: a pause, or calls that run again. */
 final class RunEnd {
-    /** An older broker cannot pause a task, so the task returns after this time. */
-    private static final Duration PAUSE = Duration.ofSeconds(30);
-
     private static final List<Class<?>> BUGS =
             List.of(
                     NullPointerException.class,
@@ -155,11 +151,7 @@ final class RunEnd {
         Connection.log(
                 "a task of " + run.link.address() + " is paused: " + mismatch.summary(), null);
         Map<String, String> fields = mismatch.pauseFields(run.link.isSealed());
-        if (!run.link
-                .sendUpdate(Map.of("pause", fields, "raised", false), Map.of())
-                .has("journal")) {
-            release = new RetryLater(PAUSE, mismatch.summary());
-        }
+        run.link.sendUpdate(Map.of("pause", fields, "raised", false), Map.of());
         isPaused = true;
     }
 }

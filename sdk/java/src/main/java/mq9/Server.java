@@ -28,12 +28,9 @@ record Server(URI url, String host, int port, Origin origin) {
             return other == null ? null : new Server(url, other.host, other.port, this);
         }
 
-        /**
-         * Whether a greeting comes from the same cluster. Before release 0.6, brokers have no id.
-         */
+        /** Whether a greeting comes from the same cluster. */
         boolean isSameCluster(Fields greeting) {
-            return cluster.equals(greeting.text("cluster"))
-                    && (!cluster.isEmpty() || greeting.has("connect_urls"));
+            return !cluster.isEmpty() && cluster.equals(greeting.text("cluster"));
         }
     }
 

@@ -310,7 +310,8 @@ final class Snapshot {
         try {
             Object record = Json.parse(Wire.header(answer.headers(), Answered.HEADER, "null"));
             return record instanceof Map ? record : null;
-        } catch (IllegalArgumentException notJson) { // an older broker delivers any header
+        } catch (IllegalArgumentException notJson) {
+            // An answer that an earlier release has stored can have any text in this header.
             return null;
         }
     }

@@ -21,7 +21,7 @@ final class StepStore {
     /** The rows that the broker has, by number. */
     final NavigableMap<Long, Row> rows = new ConcurrentSkipListMap<>();
 
-    volatile long format; // of the journals that the broker can store; 0 until it has replied
+    volatile boolean hasClock; // a reply has told the time of the broker
     long round; // how often a retry has dropped rows
     long retriedAt; // the number of the last row before the latest retry
     boolean hasCorrectedInput; // the rows can have an answer for another input
@@ -34,7 +34,7 @@ final class StepStore {
         this.name = name;
     }
 
-    /** Whether a corrected input has kept rows. An older broker reports only kept answers. */
+    /** Whether a corrected input has kept rows. Older journals record only kept answers. */
     boolean mayHaveRowsOfOldInput() {
         return correctedAt > 0 || hasCorrectedInput;
     }
@@ -51,11 +51,7 @@ final class StepStore {
     /** A reply contains the time of the broker. */
     void onReply(Fields reply) {
         offsetMs = reply.number("now_ms") - monotonicMs();
-    }
-
-    /** Whether the broker is too old for the field {@code order}. */
-    boolean isUnordered() {
-        return format != 0 && format < Journal.FORMAT;
+        hasClock = true;
     }
 
     long lastNumber() {
@@ -76,7 +72,6 @@ final class StepStore {
             Fields reply = link.read("TASK.STEPS", name, request);
             onReply(reply);
             reply.list("steps").forEach(item -> rows.put(item.number("number"), Row.from(item)));
-            format = Math.max(reply.number("journal"), 1);
             round = reply.number("round");
             hasCorrectedInput = reply.flag("corrected");
             correctedAt = reply.number("corrected_at");
@@ -87,7 +82,7 @@ final class StepStore {
             rows.values().removeIf(StepStore::isAcceptance);
             rows.replaceAll((number, row) -> opened(row));
         }
-        UnorderedJournal.discardIncompleteOrder(rows, isUnordered());
+        UnorderedJournal.discardIncompleteOrder(rows);
         rows.replaceAll((number, row) -> UnorderedJournal.withMarkerAsEvent(row));
         return this;
     }
@@ -145,7 +140,7 @@ final class StepStore {
                         row.ref,
                         "error",
                         row.error));
-        item.put("order", isUnordered() ? List.of() : encoded(row.order));
+        item.put("order", encoded(row.order));
         Fields.removeEmpty(item);
         if (link.isSealed()) {
             Map<String, Object> content = new HashMap<>(row.value == null ? Map.of() : row.value);

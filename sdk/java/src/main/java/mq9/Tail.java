@@ -79,10 +79,6 @@ final class Tail extends BatchIterator<Message> {
     private List<Message> readPage(SortedMap<Long, Message> fetched) {
         Wire.Batch page = pages.read();
         isBehind = page.next() != null;
-        if (pages.isStalled && !fetched.isEmpty()) {
-            pages.skipEmptyPage();
-            pages.fromId = Math.min(pages.fromId, fetched.lastKey() + 1);
-        }
         SortedMap<Long, Message> messages = new TreeMap<>(fetched.headMap(pages.fromId));
         for (Message message : page.messages()) {
             if (!message.task.isEmpty()) {
@@ -90,10 +86,7 @@ final class Tail extends BatchIterator<Message> {
             }
             messages.putIfAbsent(message.msgId(), message);
         }
-        // After a stalled page without messages, the start time can still be ahead.
-        if (!messages.isEmpty() || !pages.isStalled) {
-            moveTo(pages.fromId);
-        }
+        moveTo(pages.fromId);
         return List.copyOf(messages.values());
     }
 

@@ -929,12 +929,7 @@ public sealed class Task permits Subtask {
 
     /** Answers the question with this id for a person. */
     public boolean answerOnBehalfOf(String person, Object payload, String questionId) {
-        Fields reply = person.isEmpty() ? current() : get(Duration.ZERO, Answered.PROBE);
-        if (!person.isEmpty() && !reply.has("answers")) { // an older broker would drop the name
-            throw Mq9Exception.unavailable(
-                    "answers on behalf of a person need the newest release on all brokers");
-        }
-        TaskStatus status = TaskStatus.from(id, reply);
+        TaskStatus status = TaskStatus.from(id, current());
         boolean isSelected = questionId != null && !questionId.isEmpty();
         String selected = isSelected ? questionId : this.questionId;
         if (selected != null) {
@@ -950,20 +945,8 @@ public sealed class Task permits Subtask {
         if (knowsOwnQuestion || status.questionId() != 0 || !status.state().equals("working")) {
             return null;
         }
-        List<TaskQuestion> open;
-        try {
-            open =
-                    tree().stream()
-                            .skip(1)
-                            .map(TaskNode::question)
-                            .filter(Objects::nonNull)
-                            .toList();
-        } catch (Mq9Exception.RequestError failure) {
-            if (List.of("UNKNOWN_COMMAND", "INVALID_REQUEST").contains(failure.code())) {
-                return null; // the broker has no subtasks
-            }
-            throw failure;
-        }
+        List<TaskQuestion> open =
+                tree().stream().skip(1).map(TaskNode::question).filter(Objects::nonNull).toList();
         if (open.size() > 1) {
             throw Mq9Exception.invalidRequest(
                     open.size()

@@ -205,8 +205,7 @@ public final class TaskGroup {
     private final class Questions extends BatchIterator<Task> {
         private final boolean isFollowing;
         private final Queue<Fields> page = new ArrayDeque<>();
-        private Duration wait =
-                Duration.ZERO; // at first, so that an older broker is an error at once
+        private Duration wait = Duration.ZERO; // the first request does not wait
         private long after;
         private boolean hasEnded;
 
@@ -229,10 +228,6 @@ public final class TaskGroup {
                 return null;
             }
             Fields reply = Task.follow(this::nextPage, System.nanoTime() + Task.NO_LIMIT.toNanos());
-            if (!reply.has("next_question")) {
-                throw Mq9Exception.invalidRequest(
-                        "the broker lists no questions, and must be upgraded");
-            }
             page.addAll(reply.list("questions"));
             hasEnded =
                     reply.flag("ended") || (reply.number("next_question") == after && !isFollowing);

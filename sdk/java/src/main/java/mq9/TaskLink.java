@@ -228,15 +228,9 @@ final class TaskLink {
         if (json.length <= REFERENCE_BYTES) {
             throw tooLarge;
         }
-        try {
-            ObjectReference reference = uploadJson(json);
-            body.put("snapshot", reference.value());
-            sendUpdate(body, Map.of(ObjectReference.HEADER, reference.header()));
-        } catch (
-                Mq9Exception.RequestError
-                        refusal) { // an older broker accepts an object only for a result
-            throw refusal.code().equals("INVALID_REQUEST") ? tooLarge : refusal;
-        }
+        ObjectReference reference = uploadJson(json);
+        body.put("snapshot", reference.value());
+        sendUpdate(body, Map.of(ObjectReference.HEADER, reference.header()));
     }
 
     /** Sends these fields as they are. */

@@ -12,16 +12,7 @@ import java.util.Map;
  * follows its cursors.
  */
 record TaskSearch(Commands client, String mailAddress) {
-    /** An older broker would ignore these filters. */
-    private static final List<String> NEW_FILTERS =
-            List.of("msg_id", "tags", "waiting", "error", "error_group");
-
     private static final int TASK_ID_CHARS = 26;
-
-    static Mq9Exception tooOld(String ability) {
-        return new Mq9Exception.RequestError(
-                "UNKNOWN_COMMAND", "the broker cannot " + ability + ": upgrade it");
-    }
 
     /** {@code sealFor} is null for a plain task. */
     Task find(String msgId, String sealFor) {
@@ -71,16 +62,6 @@ record TaskSearch(Commands client, String mailAddress) {
         Map<String, Object> body = new HashMap<>(options.fields);
         body.put("why", true);
         Fields reply = client.call("TASK.LIST", body, mailAddress);
-        if (NEW_FILTERS.stream().anyMatch(body::containsKey) && !reply.flag("filtered")) {
-            throw tooOld("search tasks");
-        }
-        // A broker of release 0.7 ignores this filter, and reports no warnings.
-        if (body.containsKey("warnings")
-                && !reply.list("tasks").stream().allMatch(each -> each.has("warnings"))) {
-            throw new Mq9Exception.RequestError(
-                    "UNKNOWN_COMMAND",
-                    "the filter `warnings` is not supported: upgrade the broker");
-        }
         List<TaskStatus> tasks = new ArrayList<>();
         reply.list("tasks")
                 .forEach(each -> tasks.add(TaskStatus.from(idPrefix() + each.text("task"), each)));

@@ -29,7 +29,8 @@ final class TimeLimits {
             return seconds > 0 && seconds < Task.NO_LIMIT.toSeconds()
                     ? Wire.duration(seconds)
                     : null;
-        } catch (NumberFormatException other) { // an older broker delivers any text of the sender
+        } catch (NumberFormatException other) {
+            // A message that an earlier release has stored can have any text in this header.
             return null;
         }
     }

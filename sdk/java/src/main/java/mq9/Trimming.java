@@ -92,7 +92,7 @@ final class Trimming {
     /** The rows that no run needs after a snapshot with this floor. */
     List<Row> replacedRows(long floor) {
         long kept = run.dispatcher.with(this::lastKept);
-        if (run.store.isUnordered() || kept >= floor || hasCleanupAfter(kept)) {
+        if (kept >= floor || hasCleanupAfter(kept)) {
             return List.of();
         }
         Set<String> older = new HashSet<>();

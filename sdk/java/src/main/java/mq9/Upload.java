@@ -144,16 +144,6 @@ final class Upload {
         if (task != null) {
             headers.put("mq9-for-task", task.name());
         }
-        try {
-            return Transfers.inTurn(client, () -> client.request(subject, data, headers));
-        } catch (Mq9Exception.RequestError failure) {
-            if (!failure.code().equals("UNKNOWN_COMMAND")) {
-                throw failure;
-            }
-            throw Mq9Exception.tooLarge(
-                    "this broker stores only messages and results of up to "
-                            + client.connection.maxPayload()
-                            + " bytes; upgrade it to send files");
-        }
+        return Transfers.inTurn(client, () -> client.request(subject, data, headers));
     }
 }

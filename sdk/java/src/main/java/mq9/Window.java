@@ -11,8 +11,7 @@ import java.util.Map;
  * <p>A window saves requests while messages arrive one by one. For many messages at once, ordinary
  * FETCHes are cheaper. So a consumer opens a window after a FETCH that has found all messages. It
  * grows while it is full and the workers are fast, and shrinks when they become slow. If it is full
- * and cannot grow, it ends, and the consumer fetches batches. A broker of an earlier release
- * replies once, as to an ordinary FETCH, or with an error.
+ * and cannot grow, it ends, and the consumer fetches batches.
  *
  * <p>A consumer whose messages must not arrive unasked has a window only while it is idle.
  *
@@ -28,7 +27,6 @@ final class Window implements Connection.Listener {
 
     final int generation; // of the connection
     volatile boolean isOver; // it must be closed
-    volatile boolean isRefused; // the broker has no windows
     volatile boolean isBroken; // with the connection, so messages may have been lost on their way
     volatile boolean isClosed;
 
@@ -129,19 +127,16 @@ final class Window implements Connection.Listener {
      * used the next connection.
      */
     void close() {
-        if (!isRefused) {
-            Attempts attempts = new Attempts(client.connection, client.timeout, token);
-            try {
-                attempts.run(() -> {
-                    byte[] reply =
-                            client.connection.request(attempts, subject(), request(0), Map.of());
-                    return reply.length == 0 ? null : Wire.decode(reply);
-                });
-            } catch (Mq9Exception failure) {
-                if (failure.isRetryable()) {
-                    throw failure;
-                } // otherwise the next FETCH gets the same error
-            }
+        Attempts attempts = new Attempts(client.connection, client.timeout, token);
+        try {
+            attempts.run(() -> {
+                byte[] reply = client.connection.request(attempts, subject(), request(0), Map.of());
+                return reply.length == 0 ? null : Wire.decode(reply);
+            });
+        } catch (Mq9Exception failure) {
+            if (failure.isRetryable()) {
+                throw failure;
+            } // otherwise the next FETCH gets the same error
         }
         forget();
     }
@@ -156,10 +151,7 @@ final class Window implements Connection.Listener {
         return Wire.subject("MSG.FETCH", client.ownAgents.complete(address));
     }
 
-    /**
-     * Returns the request for a window of this size. It does not wait, so a broker without windows
-     * replies at once.
-     */
+    /** Returns the request for a window of this size. */
     private byte[] request(int newSize) {
         Map<String, Object> config =
                 new HashMap<>(
@@ -168,8 +160,6 @@ final class Window implements Connection.Listener {
                                 newSize,
                                 "num_msgs",
                                 Math.max(1, newSize),
-                                "max_wait_ms",
-                                0,
                                 "ack_wait_ms",
                                 consumer.ackWait.toMillis(),
                                 "fence",
@@ -194,21 +184,14 @@ final class Window implements Connection.Listener {
 
     @Override
     public void onMessage(byte[] data, String outcome) {
-        take(List.of(WireMessage.pushed(data)), outcome);
+        Message message = WireMessage.pushed(data);
+        client.onFetched(List.of(message), address, consumer.groupName);
+        consumer.onPushed(this, message, outcome);
     }
 
-    /** The last reply: empty, an error, or the messages of a broker that knows no windows. */
+    /** The last reply is empty, or an error. If that stays, the next FETCH gets it too. */
     @Override
     public void onReply(byte[] data) {
-        try {
-            if (data.length > 0) {
-                List<Message> messages = Wire.messages(data).messages();
-                isRefused = true;
-                take(messages, "");
-            }
-        } catch (Mq9Exception failure) {
-            isRefused = failure.code().equals("INVALID_REQUEST");
-        }
         end();
     }
 
@@ -222,10 +205,5 @@ final class Window implements Connection.Listener {
     void end() {
         isOver = true;
         consumer.hasCapacity.set();
-    }
-
-    private void take(List<Message> messages, String outcome) {
-        client.onFetched(messages, address, consumer.groupName);
-        consumer.onPushed(this, messages, outcome);
     }
 }

@@ -44,7 +44,7 @@ final class Wire {
      * @param lease how long they are leased, or zero
      * @param next the first id of a query's next page, or null at the end of the mailbox
      * @param lastMsgId the newest id of the mailbox, for a paged query; for a FETCH, an id up to
-     *     which no matching message is missing; null from brokers up to 0.8
+     *     which no matching message is missing, or null
      * @param endId the end_id of a query, or a later id if a key would be missing; otherwise null
      */
     record Batch(List<Message> messages, Duration lease, Long next, Long lastMsgId, Long endId) {}

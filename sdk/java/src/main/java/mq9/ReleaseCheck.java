@@ -1,0 +1,57 @@
+package mq9;
+
+import java.io.IOException;
+import mq9.FrameReader.Frame;
+
+/**
+ * Recognizes a broker that is too old for this client.
+ *
+ * <p>Such a broker ignores fields that it does not know, such as {@code approvers} or a filter. So
+ * each link passes this check before it carries a request of the program. A broker that names its
+ * feature level in INFO is new enough. Release 0.11 names none, but rejects one harmless request,
+ * the <i>probe</i>, as no earlier release does. docs/design/clients.md#brokers-that-are-too-old has
+ * the rules.
+ */
+final class ReleaseCheck {
+    private static final String PROBE_SUBJECT = Wire.PREFIX + "TASK.FIND";
+    private static final String PROBE_BODY =
+            "{\"answerable\":true,\"tags\":[\"probe\"],\"limit\":1}";
+
+    /** The cause of the error BROKER_TOO_OLD. */
+    static final class TooOld extends IOException {
+        TooOld(Server server) {
+            super(
+                    "the broker at "
+                            + server.shownUrl()
+                            + ", or another one of its cluster, is older than release 0.11;"
+                            + " upgrade the brokers first");
+        }
+    }
+
+    private ReleaseCheck() {}
+
+    /** Throws {@link TooOld}, or another exception if the broker does not show its release. */
+    static void run(Link link, String inbox) throws IOException {
+        if (link.info().has("mq9_level")) {
+            return;
+        }
+        Frame reply = link.request(PROBE_SUBJECT, inbox + "probe", Bytes.utf8(PROBE_BODY));
+        if (reply.hasNoResponders()) {
+            return; // This is a NATS server without mq9. Each command fails with its own error.
+        }
+        try {
+            Wire.decode(reply.payload());
+        } catch (Mq9Exception refusal) {
+            boolean knowsField = refusal.text().contains("answerable");
+            if (refusal.code().equals("INVALID_REQUEST") && knowsField) {
+                return;
+            }
+            // With the field in its text, UNAVAILABLE says that another broker is older.
+            boolean isBusy = refusal.code().equals("UNAVAILABLE") && !knowsField;
+            if (isBusy || refusal.retryAfter().isPresent()) {
+                throw new IOException("the release of the broker is unknown: " + refusal.text());
+            }
+        }
+        throw new TooOld(link.server);
+    }
+}
