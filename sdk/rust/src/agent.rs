@@ -21,7 +21,7 @@ use crate::message::{Json, public_address};
 use crate::options::{AgentOptions, Headers, MailboxSettings};
 use crate::own_agents::RunningInstance;
 use crate::retry::{Event, either};
-use crate::wire::{list, random_hex, subject};
+use crate::wire::{random_hex, subject};
 
 const TTL_S: u64 = 86_400; // an agent that stays away for a day is removed
 
@@ -40,7 +40,7 @@ pub struct Agent {
 
 pub(crate) struct AgentState {
     pub client: Client,
-    pub lease_id: Mutex<String>, // of the lease to which the broker has attached it; empty with an older broker
+    pub lease_id: Mutex<String>, // of the lease to which the broker has attached it, or empty
     is_report_due: AtomicBool,   // the broker may lack its latest report
     is_unavailable: AtomicBool,  // its latest report says that its last worker has failed
     pub must_report: Event,      // a heartbeat sets it
@@ -53,7 +53,6 @@ pub(crate) struct AgentState {
     running: Mutex<Option<RunningInstance>>,
     report: Mutex<Map<String, Value>>,
     reports_sent: AtomicU64,
-    is_tracked: AtomicBool, // the broker knows instances
     warning: Once,
     registering: tokio::sync::Mutex<()>,
     closing: Event,
@@ -114,7 +113,6 @@ impl Agent {
             running: Mutex::default(),
             report: Mutex::new(report),
             reports_sent: AtomicU64::new(0),
-            is_tracked: AtomicBool::new(false),
             warning: Once::new(),
             registering: tokio::sync::Mutex::default(),
             closing: Event::new(),
@@ -231,8 +229,6 @@ impl AgentState {
         }
         let reply = result?;
         self.declarations.on_registered(&reply);
-        self.is_tracked
-            .store(reply.get("instances").is_some(), Ordering::Relaxed);
         if let Some(program) = reply["other_programs"][0].as_str() {
             self.warning.call_once(|| self.warn_of(program));
         }
@@ -304,22 +300,6 @@ impl AgentState {
         }
     }
 
-    /// For a broker that does not track instances: whether no other one has registered.
-    async fn is_only_instance(&self) -> Result<bool, Error> {
-        let any_text = if self.name().ends_with('*') { "*" } else { "" }; // a star at the end stands for any text
-        let reply = self
-            .client
-            .call(
-                "AGENT.DISCOVER",
-                &[],
-                json!({"name": format!("{}{any_text}", self.name())}),
-            )
-            .await?;
-        Ok(list(&reply["agents"])
-            .iter()
-            .any(|agent| agent["revision"] == 1 && agent["instance"] == self.instance))
-    }
-
     /// Copies of one program share an agent on purpose. Two different ones probably have the same name by accident.
     fn warn_of(&self, program: &str) {
         report(&format!(
@@ -361,9 +341,6 @@ impl AgentState {
 
     async fn unregister(&self) -> Result<(), Error> {
         let _registering = self.registering.lock().await;
-        if !self.is_tracked.load(Ordering::Relaxed) && !self.is_only_instance().await? {
-            return Ok(());
-        }
         let fields =
             json!({"mailbox": self.address(), "name": self.name(), "instance": self.instance});
         self.client

@@ -8,6 +8,7 @@ use std::sync::Once;
 
 use tracing::warn;
 
+use crate::text_files::decode_text;
 use crate::wire::random_hex;
 
 pub(crate) const VARIABLE: &str = "MQ9_AGENT_KEY";
@@ -100,19 +101,6 @@ fn read_key(file: &Path) -> Result<String, Error> {
         ErrorKind::InvalidData,
         format!("cannot read {}: {reason}", file.display()),
     ))
-}
-
-/// The text of a file without its byte-order mark. Editors also write UTF-16.
-fn decode_text(data: Vec<u8>) -> Option<String> {
-    // A shell can append a line break of one byte to a file in UTF-16.
-    let whole_units = &data[..data.len() - data.len() % 2];
-    match whole_units {
-        [0xff, 0xfe, text @ ..] => String::from_utf16le(text).ok(),
-        [0xfe, 0xff, text @ ..] => String::from_utf16be(text).ok(),
-        _ => String::from_utf8(data)
-            .ok()
-            .map(|text| text.trim_start_matches('\u{feff}').into()),
-    }
 }
 
 fn write_key(file: &Path) -> Result<(), Error> {

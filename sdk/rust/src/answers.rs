@@ -9,7 +9,6 @@ use crate::logs::caution;
 use crate::run::Run;
 use crate::running_task::RunningTask;
 use crate::snapshots::Asked;
-use crate::task::Task;
 use crate::times::optional_time_ms;
 use crate::wire::text;
 
@@ -28,7 +27,7 @@ const UPGRADE_DELAY: Duration = Duration::from_secs(30); // An upgraded cluster 
 pub struct Answered {
     /// The authenticated user, or "".
     pub user: String,
-    /// When the broker has accepted it. `None` if an older broker or worker has left no record.
+    /// When the broker has accepted it. `None` if the stored answer has no record.
     pub time: Option<SystemTime>,
     /// The person for whom the user claims to have answered, or "".
     pub on_behalf_of: String,
@@ -73,11 +72,6 @@ impl RunningTask {
     }
 }
 
-/// The fields of a TASK.GET whose reply has `answers` only if all brokers keep records of answers.
-fn probe() -> Value {
-    json!({"limit": 0, "answers": true})
-}
-
 impl Run {
     /// Returns whether the worker must give the task back instead of asking. An older broker would
     /// ignore the approvers, and let anybody answer.
@@ -86,7 +80,9 @@ impl Run {
             return Ok(false);
         }
         let link = &self.link;
-        let reply = link.read("TASK.GET", &link.task, probe(), Duration::ZERO);
+        // The reply has `answers` only if all brokers keep records of answers.
+        let probe = json!({"limit": 0, "answers": true});
+        let reply = link.read("TASK.GET", &link.task, probe, Duration::ZERO);
         if reply.await?.get("answers").is_some() {
             return Ok(false);
         }
@@ -94,21 +90,5 @@ impl Run {
         caution(&format!("message {} waits: {reason}", link.current.msg_id));
         self.state().release = Some(Error::retry_later(UPGRADE_DELAY, reason));
         Ok(true)
-    }
-}
-
-impl Task {
-    /// An error if the broker would lose the name of the person for whom this program answers.
-    pub(crate) async fn check_claim(&self, person: &str) -> Result<(), Error> {
-        if person.contains(char::is_control) {
-            return Err(Error::invalid_request(
-                "`on_behalf_of` cannot contain control characters",
-            ));
-        }
-        let reply = self.get(&self.client, Duration::ZERO, &probe()).await?;
-        match reply.get("answers") {
-            Some(_) => Ok(()),
-            None => Err(Error::needs_newest_release("answers on behalf of a person")),
-        }
     }
 }

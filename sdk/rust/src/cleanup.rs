@@ -12,7 +12,6 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use crate::editions;
 use crate::errors::{Error, Failure};
 use crate::replay::calls::Call;
 use crate::rows::{CLEANUP, Row};
@@ -65,9 +64,7 @@ fn begin_on_abort(scope: Scope, plan: Plan<'static>) -> Pending<'static, ()> {
         return Box::pin(async { Err(failure) });
     }
     run.waits.become_durable();
-    if editions::has(editions::KEY_WAITS) {
-        run.link.need_recipients();
-    }
+    run.link.need_recipients();
     let call = Call {
         placed: true,
         ..plan.call(&scope, CLEANUP)

@@ -59,8 +59,7 @@ const REMOVALS: [&str; 6] = [
 /// The reply to a FETCH.
 pub(crate) struct Batch {
     pub messages: Vec<Message>,
-    /// The length of the lease: as requested, or as the mailbox defines it. Older brokers do not
-    /// say it.
+    /// The length of the lease: as requested, or as the mailbox defines it.
     pub lease: Duration,
     /// No matching message before the newest one is missing.
     pub is_complete: bool,
@@ -425,7 +424,7 @@ impl Client {
         Ok(Mailbox {
             send_address: public_address(&address).into(),
             address,
-            is_new: reply["is_new"].as_bool().unwrap_or(true),
+            is_new: reply["is_new"] == true,
             ttl: Duration::from_secs(integer(&reply["ttl"]).unsigned_abs()),
             expires_at: time_s(&reply["expires_at"]),
         })
@@ -682,10 +681,6 @@ impl Client {
                 Err(failure) if self.opens_with_key(&failure, &address, &used).await => {
                     self.fetch_once(&address, options).await
                 }
-                // An older broker rejects the form of fixed tags.
-                Err(failure) if failure.text().ends_with("got `object` - at `$.tags`") => Err(
-                    Error::invalid_request("the broker knows no fixed tags, and must be upgraded"),
-                ),
                 result => result,
             }
         };
@@ -825,11 +820,11 @@ impl Client {
         for ids in msg_ids.chunks(ACK_IDS_MAX) {
             let data = body(&json!({
                 "group_name": group_name, "mail_address": mail_address, "outcome": outcome,
-                "nack": outcome.filter(|outcome| *outcome != "working").map(|_| true), // for brokers without `outcome`
+                "nack": outcome.filter(|outcome| *outcome != "working").map(|_| true),
                 "reason": reason, "raised": options.raised,
                 "delay": options.delay.map(seconds), "at": options.at.map(unix_s), "fence": fence,
                 "ack_wait_ms": options.ack_wait.map(milliseconds), "sends": sends, "traceback": options.traceback,
-                "msg_id": ids.last(), "msg_ids": ids, "mode": "single", // older brokers know only `msg_id`
+                "msg_id": ids.last(), "msg_ids": ids, "mode": "single", // the broker's fast path needs `msg_id` too
             }));
             let mut request = Request::new(self.target("MSG.ACK", mail_address, &[])?);
             let needs_id = fence.is_some() && outcome != Some("working");
@@ -1021,24 +1016,13 @@ impl Client {
                 "semantic"
             }] = query.into();
             let reply = client.call_model("AGENT.DISCOVER", &fields).await?;
-            let found = list(&reply["agents"]);
-            // Older brokers ignore the filter.
-            let is_wanted =
-                |agent: &&Value| options.verified != Some(true) || agent["verified"] == true;
-            let agents: Vec<_> = found
-                .iter()
-                .filter(is_wanted)
-                .cloned()
-                .map(Json::plain)
-                .collect();
-            let total = if agents.len() < found.len() {
-                agents.len() as _
-            } else {
-                integer(&reply["total"])
-            };
             Ok(Agents {
-                agents,
-                total,
+                agents: list(&reply["agents"])
+                    .iter()
+                    .cloned()
+                    .map(Json::plain)
+                    .collect(),
+                total: integer(&reply["total"]),
                 partial: reply["partial"] == true,
             })
         })

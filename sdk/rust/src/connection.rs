@@ -24,7 +24,6 @@ use tokio::time::timeout;
 
 use crate::commands::Request;
 use crate::dialer::{Dialer, Link};
-use crate::editions;
 use crate::environment::{add_credentials, variable};
 use crate::errors::Error;
 use crate::health::HealthReporter;
@@ -133,7 +132,6 @@ impl Connection {
     /// that. The end of the thread's runtime closes the socket. So a program can close a client at any time, and leaves
     /// nothing behind.
     pub async fn open(servers: &str, mut options: ConnectOptions) -> Result<Self, Error> {
-        editions::current()?; // An unknown edition must fail here, and not during a task.
         let (addresses, names) = server_list(servers)?;
         add_credentials(&mut options, &addresses);
         let tenant = options.tenant.take().filter(|name| !name.is_empty());
@@ -554,6 +552,7 @@ impl Shared {
             let dialer = Dialer::new(
                 &servers,
                 options,
+                &self.inbox,
                 self.health.clone(),
                 Box::new(move |reason| shared.on_forbidden(&reason.to_lowercase())),
             )?;

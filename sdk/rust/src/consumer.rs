@@ -332,7 +332,6 @@ impl Consumer {
         let (mut is_first, mut has_failed, mut pauses) = (true, false, Backoff::new());
         let connection = &self.client.core.connection;
         let mut may_open = !self.ends_when_empty(); // a window
-        let mut refused_by = 0; // the connection whose broker knows no windows
         let mut is_read = false; // the last FETCH has probably got the last messages, or the consumer is idle
         while !self.is_stopping.happened() {
             self.return_waiting().await;
@@ -354,12 +353,10 @@ impl Consumer {
                     .await;
                 continue;
             }
-            if take(&mut is_read) && may_open && refused_by != connection.generation() {
-                match connection.run(self.clone().read_window()).await {
+            if take(&mut is_read) && may_open {
+                if connection.run(self.clone().read_window()).await == Some(End::Lost) {
                     // A later FETCH without `hold` would also end the leases that the new connection has renewed by then.
-                    Some(End::Lost) => has_failed = self.state().inflight.fetch_size() > 0,
-                    Some(End::Refused) => refused_by = connection.generation(),
-                    _ => {}
+                    has_failed = self.state().inflight.fetch_size() > 0;
                 }
                 continue;
             }

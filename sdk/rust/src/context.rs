@@ -20,7 +20,7 @@ pub struct ContextMessage {
     pub time: SystemTime,
     /// The address to which it was sent.
     pub to: String,
-    /// Who speaks: "caller", "agent" or "note". Empty if an older broker has selected it.
+    /// Who speaks: "caller", "agent" or "note". Empty if the stored context names none.
     pub role: String,
     /// The payload of the message.
     pub text: String,
@@ -71,7 +71,7 @@ pub(crate) fn take_context(message: &mut Message) {
     else {
         return;
     };
-    // An older broker delivers the number of the sender.
+    // A message that an earlier release has stored can have the number that its sender has set.
     let context: WireContext = serde_json::from_str(text).unwrap_or_default();
     message
         .headers

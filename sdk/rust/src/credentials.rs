@@ -18,6 +18,7 @@ use tokio::task::spawn_blocking;
 use crate::errors::{Error, Failure, verdict};
 use crate::options::ConnectOptions;
 use crate::retry::either;
+use crate::text_files::{decode_text, without_bom};
 
 const SEED_CHARS: usize = 58;
 /// A server waits only 2 s for a login. So the token of a slower function is kept for a new dial.
@@ -175,14 +176,10 @@ fn check_sources(options: &ConnectOptions) -> Result<(), Error> {
 }
 
 fn read_text(path: &str, source: &str) -> Result<String, Error> {
-    let text = fs::read_to_string(path).map_err(|failure| {
-        Error::invalid_request(format_args!("cannot read {source}: {failure}"))
-    })?;
-    Ok(without_bom(&text).into())
-}
-
-fn without_bom(text: &str) -> &str {
-    text.trim_start_matches('\u{feff}')
+    let unreadable =
+        |reason: &str| Error::invalid_request(format_args!("cannot read {source}: {reason}"));
+    let data = fs::read(path).map_err(|failure| unreadable(&failure.to_string()))?;
+    decode_text(data).ok_or_else(|| unreadable("save the file as UTF-8"))
 }
 
 fn not_empty(secret: &str, source: &str) -> Result<String, Error> {

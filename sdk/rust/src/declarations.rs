@@ -45,16 +45,12 @@ impl Declarations {
         Ok(headers)
     }
 
-    /// Warn of each declaration that the reply does not confirm.
+    /// Warn if the reply does not confirm the replacement.
     pub fn on_registered(&self, reply: &Value) {
         // A later registration must not undo a rollback.
         let replaces = self.replaces.lock().unwrap().take();
         if let Some(name) = replaces.filter(|_| reply["replaced"] != true) {
-            let reason = "an exclusion prevents it, or the broker is too old";
-            warn!("the agent {name:?} is not replaced: {reason}");
-        }
-        if self.is_temporary && reply["temporary"] != true {
-            warn!("the broker is too old for a temporary agent, and will keep its card");
+            warn!("the agent {name:?} is not replaced: an exclusion prevents it");
         }
     }
 }

@@ -24,6 +24,7 @@ use crate::health::HealthReporter;
 use crate::options::ConnectOptions;
 use crate::paths::{Address, Paths};
 use crate::probe::{CLOSED_EARLY, Endpoint};
+use crate::release_check::check_release;
 use crate::retry::{Event, either};
 use crate::tls;
 
@@ -84,6 +85,7 @@ type OnForbidden = Box<dyn Fn(&str) + Send + Sync>;
 pub(crate) struct Dialer {
     options: Arc<ConnectOptions>,
     credentials: Arc<Credentials>,
+    inbox: String, // of the connection; it ends with a dot
     health: Arc<HealthReporter>,
     has_connected: Event,
     needs_tls: bool,
@@ -96,6 +98,7 @@ impl Dialer {
     pub fn new(
         servers: &[ServerAddr],
         options: ConnectOptions,
+        inbox: &str,
         health: Arc<HealthReporter>,
         on_forbidden: OnForbidden,
     ) -> Result<Arc<Self>, Error> {
@@ -109,6 +112,7 @@ impl Dialer {
         Ok(Arc::new(Self {
             options: Arc::new(options),
             credentials,
+            inbox: inbox.into(),
             health,
             has_connected: Event::new(),
             needs_tls,
@@ -442,15 +446,19 @@ impl Dialer {
         };
         // async-nats makes at least one attempt to reconnect. This one fails at once, and then it closes the broken socket.
         nats.set_server_pool(NOWHERE).await?;
-        if endpoint.address.accepts(&nats.server_info()) {
-            Ok(Link {
-                nats,
-                endpoint,
-                server_error,
-            })
-        } else {
-            Err(STRANGER.into())
+        if !endpoint.address.accepts(&nats.server_info()) {
+            return Err(STRANGER.into());
         }
+        let link = Link {
+            nats,
+            endpoint,
+            server_error,
+        };
+        let checking = check_release(&link, &self.inbox);
+        timeout(self.connect_timeout(), checking)
+            .await
+            .map_err(|_| "the broker has not answered a request")??;
+        Ok(link)
     }
 
     /// The fields of CONNECT. async-nats calls this when the server has greeted.
@@ -562,10 +570,11 @@ fn before_greeting(failure: Failure) -> Failure {
     failure
 }
 
-/// The error for wrong credentials or options, with which another address would fail too.
+/// The error for wrong credentials or options, or for a broker that is too old. Another address
+/// would fail too.
 fn final_error(failure: &Failure) -> Option<Error> {
-    if let Some(unreadable) = failure.downcast_ref::<Error>() {
-        return Some(unreadable.clone());
+    if let Some(error) = failure.downcast_ref::<Error>() {
+        return Some(error.clone());
     }
     match failure.downcast_ref::<ConnectError>()?.kind() {
         ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => {

@@ -81,7 +81,7 @@ impl Run {
         if self.state().is_released || lacks_time() {
             return true;
         }
-        // If the broker cannot say, assume a successor: a hand-over repeats no step.
+        // If the broker does not reply, assume a successor: a hand-over repeats no step.
         let queue = Box::pin(self.link.read_queue()).await;
         let is_alone = queue.is_ok_and(|queue| queue["successor"] == false);
         !is_alone || lacks_time()

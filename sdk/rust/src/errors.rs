@@ -322,21 +322,6 @@ impl Error {
         )
     }
 
-    /// An older broker has ignored a part of a request.
-    pub(crate) fn needs_upgrade(effect: &str) -> Self {
-        Self::new(
-            "UNKNOWN_COMMAND",
-            format!("the broker {effect}: it must be upgraded"),
-        )
-    }
-
-    /// The error of a broker whose cluster lacks a feature, which is a plural.
-    pub(crate) fn needs_newest_release(feature: &str) -> Self {
-        Self::unavailable(format_args!(
-            "{feature} need the newest release on all brokers"
-        ))
-    }
-
     pub(crate) fn no_key(reason: impl fmt::Display) -> Self {
         Self::new("NO_KEY", format!("no key: {reason}"))
     }

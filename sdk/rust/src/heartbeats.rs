@@ -137,7 +137,6 @@ impl Heartbeats {
             .await
         {
             Ok(reply) => reply["agents"].as_u64(), // absent if a shard has not replied
-            Err(failure) if failure.code() == "UNKNOWN_COMMAND" => Some(0), // an older broker
             Err(failure) => {
                 warn!(
                     "cannot send the heartbeat of {} agents: {failure}; retrying",

@@ -15,6 +15,7 @@ use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use crate::errors::Error;
 use crate::input_digest::digest_key;
 use crate::suite::{is_point, point_of};
+use crate::text_files::{decode_text, without_bom};
 
 pub(crate) const PUBLIC_BYTES: usize = 128; // two points: for signatures, and for encryption
 const PUBLIC_CHARACTERS: usize = 171; // the same in base64
@@ -161,7 +162,7 @@ fn read_keys(source: &str, prefix: &str) -> Result<Vec<Key>, Error> {
     };
     let mut keys = Vec::new();
     for (index, line) in text.replace("\r\n", "\n").split(['\r', '\n']).enumerate() {
-        let line = line.trim_start_matches('\u{feff}').trim();
+        let line = without_bom(line).trim();
         if !line.is_empty() && !line.starts_with('#') {
             let invalid = |reason| {
                 Error::invalid_request(format_args!("line {} of {place} {reason}", index + 1))
@@ -213,28 +214,10 @@ fn parse(line: &str, prefix: &str) -> Result<Key, String> {
     }
 }
 
-/// A file in UTF-8, or in UTF-16 with a byte-order mark, as PowerShell writes it.
 fn read_text(path: &str) -> Result<String, Error> {
     let data = fs::read(path)
         .map_err(|failure| Error::invalid_request(format_args!("cannot read {path}: {failure}")))?;
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        String::from_utf16(
-            &data
-                .as_chunks()
-                .0
-                .iter()
-                .copied()
-                .map(unit)
-                .collect::<Vec<_>>(),
-        )
-        .ok()
-    };
-    let text = match data[..] {
-        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
-        _ => String::from_utf8(data).ok(),
-    };
-    text.ok_or_else(|| {
+    decode_text(data).ok_or_else(|| {
         Error::invalid_request(format_args!(
             "cannot read {path}: it is not a text; save the file as UTF-8"
         ))

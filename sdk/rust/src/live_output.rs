@@ -51,7 +51,7 @@ pub struct Part {
     pub value: Json,
     /// The number of older parts that are not in the text of a summary.
     pub omitted: i64,
-    /// The position behind this item, for [`after`](crate::ReadStream::after); "" from an older broker.
+    /// The position behind this item, for [`after`](crate::ReadStream::after).
     pub cursor: String,
     /// For a question: its id and the rules for the answer.
     pub question: Option<Question>,

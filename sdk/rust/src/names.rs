@@ -131,19 +131,9 @@ impl Client {
             names.entry(text.into()).or_default().clone()
         };
         let ask = || async {
-            match self
-                .send_command(
-                    Request::new(subject("AGENT.RESOLVE", &[])?),
-                    &json!({"name": text}),
-                )
-                .await
-            {
-                Err(failure) if failure.code() == "UNKNOWN_COMMAND" => Ok(text.into()), // an older broker
-                // An older broker finds a local agent, which must not get remote mail.
-                reply => Ok(optional_text(&reply?["mail_address"])
-                    .filter(|address| address.contains('@') || !text.contains('@'))
-                    .unwrap_or_else(|| text.into())),
-            }
+            let request = Request::new(subject("AGENT.RESOLVE", &[])?);
+            let reply = self.send_command(request, &json!({"name": text})).await?;
+            Ok(optional_text(&reply["mail_address"]).unwrap_or_else(|| text.into()))
         };
         lookup.get_or_init(ask).await.clone().or_else(|failure| {
             self.forget(text, Result::is_err);

@@ -348,17 +348,11 @@ impl Client {
             headers,
             ..Request::new(subject("OBJECT.PUT", &[address])?)
         };
-        match self
-            .for_parts()
+        self.for_parts()
             .exchange(&request, |_| part.to_vec(), reply_fields)
             .await
             .0
-        {
-            Err(failure) if failure.code() == "UNKNOWN_COMMAND" => {
-                Err(too_large("this broker stores no files; upgrade it"))
-            }
-            result => result.map(drop),
-        }
+            .map(drop)
     }
 
     /// How many parts a transfer has in flight next, after `count` parts have taken this time. It

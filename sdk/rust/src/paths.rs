@@ -92,10 +92,9 @@ impl Address {
 
     /// Whether the server with this INFO may get credentials.
     pub fn accepts(&self, info: &ServerInfo) -> bool {
-        let is_member = info.cluster.is_some() || !info.connect_urls.is_empty(); // before release 0.6, brokers have no id
         self.announced_by
             .as_ref()
-            .is_none_or(|entrance| is_member && info.cluster == entrance.cluster)
+            .is_none_or(|entrance| info.cluster.is_some() && info.cluster == entrance.cluster)
     }
 }
 

@@ -1,6 +1,5 @@
 //! Reads stored messages with QUERY, page after page.
 
-use std::time::Duration;
 use std::vec::IntoIter;
 
 use serde::Deserialize;
@@ -11,13 +10,11 @@ use crate::commands::since;
 use crate::consumer::FETCH_MESSAGES_MAX;
 use crate::errors::Error;
 use crate::message::Message;
-use crate::options::{FetchOptions, Query, QueryOptions, Reply};
+use crate::options::{Query, QueryOptions, Reply};
 use crate::stream::{Cursor, Items};
 use crate::wire::{body, messages_from, not_empty};
 
 const LIMIT_DEFAULT: usize = 100;
-// A broker up to 0.8 has searched at least so many ids when it stops without a result.
-const IDS_OF_EMPTY_PAGE: i64 = 50_000;
 
 impl Client {
     /// Get the first `limit` stored messages that match the options, in order of their ids: 100 by
@@ -72,7 +69,7 @@ impl Client {
     }
 }
 
-/// The reply to a QUERY. Brokers up to 0.8 send only the messages.
+/// The reply to a QUERY.
 #[derive(Deserialize)]
 pub(crate) struct MessagePage {
     #[serde(skip)]
@@ -99,10 +96,6 @@ pub(crate) struct QueryPages {
     mail_address: String,
     options: QueryOptions,
     pub from_id: i64,
-    /// The last page has not moved `from_id`. An older broker gives the same reply at the end of
-    /// the mailbox as at the limit of its search.
-    pub is_stalled: bool,
-    ignores_from_id: bool,
     /// The end of a loop, up to which the broker keeps replaced messages.
     end_id: Option<i64>,
 }
@@ -115,8 +108,6 @@ impl QueryPages {
             mail_address,
             from_id: options.from_id.unwrap_or(1).max(1),
             options,
-            is_stalled: false,
-            ignores_from_id: false,
             end_id: None,
         }
     }
@@ -125,46 +116,13 @@ impl QueryPages {
     pub(crate) async fn read(&mut self) -> Result<MessagePage, Error> {
         let first_id = self.from_id;
         self.options.from_id = Some(first_id);
-        let mut page = self
+        let page = self
             .client
             .query_page(&self.mail_address, &self.options, true, self.end_id)
             .await?;
-        let received = page.messages.len();
-        page.messages.retain(|message| message.msg_id >= first_id);
-        self.ignores_from_id = page.messages.len() < received;
-        let last_of_page = page.messages.last().map_or(0, |message| message.msg_id);
-        let last_id = page.last_msg_id.unwrap_or(last_of_page);
-        self.from_id = page.next.unwrap_or(first_id.max(last_id + 1));
-        self.is_stalled = self.from_id == first_id;
+        let behind_last = page.last_msg_id.unwrap_or_default() + 1;
+        self.from_id = page.next.unwrap_or(first_id.max(behind_last));
         Ok(page)
-    }
-
-    /// Whether a message with the tags follows. Unlike QUERY, FETCH searches to the end.
-    async fn has_later_message(&self) -> Result<bool, Error> {
-        let options = FetchOptions {
-            deliver: Some("from_id".into()),
-            from_id: Some(self.from_id),
-            tags: self.options.tags.clone(),
-            num_msgs: Some(1),
-            max_wait: Some(Duration::ZERO),
-            ..Default::default()
-        };
-        let batch = self
-            .client
-            .fetch_leased(&self.mail_address, options)
-            .await?;
-        Ok(!batch.messages.is_empty())
-    }
-
-    /// Move behind the ids that a stalled page has certainly covered.
-    pub(crate) fn skip_empty_page(&mut self) -> Result<(), Error> {
-        if self.ignores_from_id {
-            return Err(Error::invalid_request(
-                "reading further needs a broker of 0.2 or later",
-            ));
-        }
-        self.from_id += IDS_OF_EMPTY_PAGE;
-        Ok(())
     }
 }
 
@@ -181,12 +139,6 @@ impl Cursor for AllMessages {
 
     async fn next(&mut self) -> Result<Option<Message>, Error> {
         while self.messages.as_slice().is_empty() && !self.is_complete {
-            if self.pages.is_stalled {
-                if !self.pages.has_later_message().await? {
-                    break;
-                }
-                self.pages.skip_empty_page()?;
-            }
             let mut page = self.pages.read().await?;
             self.pages.end_id = page.end_id.or(self.pages.end_id).or(page.last_msg_id);
             let end_id = self.pages.end_id.unwrap_or(i64::MAX);
@@ -194,10 +146,8 @@ impl Cursor for AllMessages {
             page.messages.truncate(self.count_left);
             self.count_left -= page.messages.len();
             self.messages = page.messages.into_iter();
-            // A key has at most one message.
-            let key = self.pages.options.key.as_deref().unwrap_or_default();
-            let is_at_end = self.pages.from_id > end_id;
-            self.is_complete = self.count_left == 0 || is_at_end || !key.is_empty();
+            let is_at_end = page.next.is_none() || self.pages.from_id > end_id;
+            self.is_complete = self.count_left == 0 || is_at_end;
         }
         Ok(self.messages.next())
     }

@@ -125,7 +125,7 @@ impl Rules {
         value
     }
 
-    /// The broker cannot check a sealed answer, and an older broker checks none.
+    /// The broker cannot check a sealed answer, and a stored answer can be older than the rules.
     pub fn permit(&self, answer: &Decoded) -> bool {
         let (choices, kind) = (list(&self.0["choices"]), self.0["type"].as_str());
         let Decoded::Json(answer) = answer else {

@@ -19,7 +19,7 @@ use crate::logs::report;
 use crate::options::{CheckReplay, ConsumeOptions, Reply};
 use crate::reference::corrupted;
 use crate::replay::calls::{ALL_CAPTURED, Difference, Mismatch, WHOLE_INPUT};
-use crate::replay::journal::{Began, FORMAT};
+use crate::replay::journal::Began;
 use crate::rows::{Row, WARNING};
 use crate::run::{Run, State};
 use crate::running_task::RunningTask;
@@ -30,7 +30,7 @@ use crate::task_link::{Link, Update};
 use crate::wire::{WireMessage, header, integer, short_reason};
 use crate::workers::{Function, boxed, call_function};
 
-const PAUSE_DELAY: Duration = Duration::from_secs(60); // an older broker cannot pause a task, so it gets the message back
+const PAUSE_DELAY: Duration = Duration::from_secs(60); // before a task returns whose pause is not stored
 /// The advice for an operator. Both decisions are irreversible, and only a person can know which
 /// one is right.
 const ADVICE: &str = "Roll back the change, or decide: `accept` the recorded outcome if this is \
@@ -197,16 +197,10 @@ impl Run {
             pause["reason"] = format!("{}. {ADVICE}", difference.reason).into();
             pause["call"] = token.into();
         }
-        match self
-            .link
-            .send(Update::task(
-                "TASK.UPDATE",
-                json!({"pause": pause, "raised": raised}),
-            ))
-            .await
-        {
-            Ok(reply) if integer(&reply["journal"]) >= FORMAT => Ok(()),
-            _ => Err(Error::retry_later(PAUSE_DELAY, difference.to_string())),
+        let update = Update::task("TASK.UPDATE", json!({"pause": pause, "raised": raised}));
+        match self.link.send(update).await {
+            Ok(_) => Ok(()),
+            Err(_) => Err(Error::retry_later(PAUSE_DELAY, difference.to_string())),
         }
     }
 }
@@ -296,9 +290,6 @@ async fn check(
     let link = Arc::new(link);
     let (snapshot, mut store) = (load_snapshot(&link).await?, StepStore::new(&link, name));
     let rows = store.load().await?;
-    if !store.has_journal() {
-        return Err(Error::needs_upgrade("cannot give a replay its snapshot"));
-    }
     if header(&link.current.headers, CLEANUP_OF).is_some() {
         return Ok(Vec::new());
     }

@@ -17,7 +17,6 @@ use crate::rows::{CALLS, Row};
 use crate::run::{Run, State};
 use crate::scope::StepScope;
 use crate::step_store::Extras;
-use crate::unordered_journal::take_marker_rows;
 
 const EVENTS_MAX: usize = 100; // in one row
 const RUNNING_NAMES_MAX: usize = 16;
@@ -82,7 +81,7 @@ impl State {
         self.writer.queue.push(added);
     }
 
-    /// Handles a row that is stored. Its number is 0 if an older broker cannot have the row.
+    /// Handles a row that is stored.
     fn on_stored(
         &mut self,
         Queued {
@@ -101,12 +100,10 @@ impl State {
             None => {}
         }
         self.snapshot.on_stored(&row);
-        if row.number != 0 {
-            self.rows.push(Arc::new(Row {
-                value: json!({"node": row.value["node"]}),
-                ..row
-            })); // only `save` reads it
-        }
+        self.rows.push(Arc::new(Row {
+            value: json!({"node": row.value["node"]}),
+            ..row
+        })); // only `save` reads it
     }
 
     /// Replace an outcome by the error of the broker, such as that of its content policy. `None` if this is not possible.
@@ -243,11 +240,9 @@ impl Run {
         let mut rows = take(&mut self.state().writer.queue);
         let mut limit = rows.len();
         while !rows.is_empty() {
-            self.extract_markers(&mut rows, 0);
             limit = limit.min(rows.len());
             match self.link.own_call(self.store.add(&mut rows[..limit]).await) {
                 Ok(count) => {
-                    self.extract_markers(&mut rows, count); // after the reply to the first write
                     self.change(|state| {
                         rows.drain(..count)
                             .for_each(|stored| state.on_stored(stored))
@@ -261,14 +256,6 @@ impl Run {
             }
         }
         Ok(())
-    }
-
-    /// A broker without `order` gets the patch markers of the first row as rows, at this index.
-    fn extract_markers(&self, rows: &mut Vec<Queued>, index: usize) {
-        if self.store.is_unordered() {
-            let markers = take_marker_rows(&mut rows[0].row);
-            rows.splice(index..index, markers.into_iter().map(Queued::from));
-        }
     }
 
     /// Put the running steps into the status of the task, when the caller has been running for a while.

@@ -231,12 +231,7 @@ impl Run {
                     .or(state.rows.last())
                     .map_or(floor, |row| row.number);
                 state.saves.key_floor = floor;
-                replaced.extend(
-                    state
-                        .replaced_rows(floor)
-                        .into_iter()
-                        .filter(|_| self.store.has_journal()),
-                );
+                replaced.extend(state.replaced_rows(floor));
             }
             let first = state.snapshot.has_message.then(|| self.link.first());
             (

@@ -1,6 +1,7 @@
 //! Reads and stores the rows of a task: large values are objects, and those of a sealed task are sealed for this agent.
 
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use base64::Engine;
@@ -12,9 +13,8 @@ use crate::errors::Error;
 use crate::long_numbers;
 use crate::options::Headers;
 use crate::reference::{OBJECT, corrupted};
-use crate::replay::journal::FORMAT;
 use crate::row_writer::Queued;
-use crate::rows::{CALLS, REPAIR, Row, WARNING};
+use crate::rows::{REPAIR, Row};
 use crate::sealing::{Head, TaskSeal, new_id};
 use crate::task_link::{Link, Update};
 use crate::unordered_journal::{discard_incomplete_order, is_marker, restore_markers};
@@ -46,7 +46,7 @@ pub(crate) struct StepStore {
     /// The rows can have an answer for another input.
     pub has_corrected_input: bool,
     link: Arc<Link>,
-    has_journal: OnceLock<bool>, // the broker, from its first reply on
+    has_journal: AtomicBool,
     clock: Mutex<Option<(Instant, i64)>>, // when the latest reply has arrived, and its time
 }
 
@@ -59,7 +59,7 @@ impl StepStore {
             corrected_at: 0,
             has_corrected_input: false,
             link: link.clone(),
-            has_journal: OnceLock::new(),
+            has_journal: AtomicBool::new(false),
             clock: Mutex::default(),
         }
     }
@@ -109,9 +109,8 @@ impl StepStore {
                 self.has_corrected_input = reply["corrected"] == true;
                 self.corrected_at = integer(&reply["corrected_at"]);
                 self.on_reply(&reply);
-                self.has_journal
-                    .get_or_init(|| integer(&reply["journal"]) >= FORMAT);
-                discard_incomplete_order(&mut rows, self.is_unordered());
+                self.has_journal.store(true, Ordering::SeqCst);
+                discard_incomplete_order(&mut rows);
                 restore_markers(&mut rows);
                 return Ok(rows.into_iter().map(Arc::new).collect());
             }
@@ -160,43 +159,18 @@ impl StepStore {
         })
     }
 
+    /// Whether this run has loaded or stored rows.
     pub fn has_journal(&self) -> bool {
-        self.has_journal.get() == Some(&true)
-    }
-
-    /// Whether the broker has shown that it does not keep the `order` of rows.
-    pub fn is_unordered(&self) -> bool {
-        self.has_journal.get() == Some(&false)
+        self.has_journal.load(Ordering::SeqCst)
     }
 
     /// Store as many of the rows as fit one request, and set their `number` and `due_ms`. Returns how many.
     pub async fn add(&self, rows: &mut [Queued]) -> Result<usize, Error> {
-        let is_new_kind = [CALLS, WARNING].contains(&&*rows[0].row.kind);
-        if is_new_kind && self.is_unordered() {
-            return Ok(1);
-        }
-        let (items, objects) = self
-            .items(if self.has_journal() { rows } else { &rows[..1] })
-            .await?;
+        let (items, objects) = self.items(rows).await?;
         let fields = json!({"steps": items, "sends": rows[0].extras.sends});
-        let reply = match self.link.send(Update::Stored { fields, objects }).await {
-            Err(refusal)
-                if is_new_kind
-                    && refusal.code() == "INVALID_REQUEST"
-                    && self.has_journal.set(false).is_ok() =>
-            {
-                return Ok(1);
-            }
-            reply => reply?,
-        };
-        if reply.get("last_step").is_none() {
-            return Err(Error::task_failed(
-                "the broker cannot store steps: upgrade it, and then retry the task",
-            ));
-        }
+        let reply = self.link.send(Update::Stored { fields, objects }).await?;
         self.on_reply(&reply);
-        self.has_journal
-            .get_or_init(|| integer(&reply["journal"]) >= FORMAT);
+        self.has_journal.store(true, Ordering::SeqCst);
         for (back, Queued { row, extras, .. }) in (0..).zip(rows[..items.len()].iter_mut().rev()) {
             row.number = integer(&reply["last_step"]) - back;
             row.due_ms = extras
@@ -242,11 +216,7 @@ impl StepStore {
     /// A row as an element of `steps`.
     pub fn item(&self, row: &Row) -> Result<Value, Error> {
         let (link, mut value) = (&self.link, row.value.clone());
-        let order = if self.is_unordered() {
-            json!([])
-        } else {
-            row.stored_order()
-        };
+        let order = row.stored_order();
         if let Some(head) = link.head() {
             (value["row"], value["order"]) = (signed_fields(row), order.clone());
             let mut head = Head::new("step", &head.to, &new_id(), &link.first().sealed_id);

@@ -124,18 +124,11 @@ impl Tail {
         for message in messages.iter_mut().filter(|each| !each.task.is_empty()) {
             message.task = format!("{}/{}", message.mail_address, message.task);
         }
-        if self.pages.is_stalled && !fetched.is_empty() {
-            self.pages.skip_empty_page()?;
-            self.pages.from_id = self.pages.from_id.min(fetched[0].msg_id + 1);
-        }
         fetched.retain(|message| message.msg_id < self.pages.from_id);
         messages.extend(fetched);
         messages.sort_by_key(|message| -message.msg_id);
         messages.dedup_by_key(|message| message.msg_id);
-        // After a stalled page without messages, the start time can still be ahead.
-        if !messages.is_empty() || !self.pages.is_stalled {
-            self.move_to(self.pages.from_id);
-        }
+        self.move_to(self.pages.from_id);
         Ok(messages)
     }
 

@@ -638,8 +638,10 @@ impl Task {
                 .on_behalf_of
                 .as_deref()
                 .filter(|name| !name.is_empty());
-            if let Some(person) = person {
-                task.check_claim(person).await?;
+            if person.is_some_and(|name| name.contains(char::is_control)) {
+                return Err(Error::invalid_request(
+                    "`on_behalf_of` cannot contain control characters",
+                ));
             }
             match &options.question {
                 Some(id) => task.answer_by_id(id, &payload, person).await,
@@ -686,12 +688,7 @@ impl Task {
     }
 
     async fn only_question_of_subtask(&self) -> Result<Option<String>, Error> {
-        let nodes = match self.tree().await {
-            Err(failure) if ["UNKNOWN_COMMAND", "INVALID_REQUEST"].contains(&failure.code()) => {
-                return Ok(None);
-            } // an older broker
-            nodes => nodes?,
-        };
+        let nodes = self.tree().await?;
         let mut ids = Vec::from_iter(
             nodes
                 .into_iter()

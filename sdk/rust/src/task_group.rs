@@ -265,7 +265,7 @@ struct Questions {
     group: TaskGroup,
     after: i64,
     follows: bool,
-    wait: Duration, // the first request does not wait, so that an older broker is an error at once
+    wait: Duration, // the first request does not wait
     page: VecDeque<Value>,
     has_ended: bool,
 }
@@ -287,11 +287,7 @@ impl Questions {
         // No end of a task ends the wait.
         let fields = json!({"after": TASKS_MAX, "questions_after": self.after, "limit": limit, "max_wait_ms": wait_ms, "subtasks": true});
         let reply = follow(|| self.group.get(self.wait, fields.clone()), None).await?;
-        let Some(next) = reply["next_question"].as_i64() else {
-            return Err(Error::invalid_request(
-                "the broker lists no questions, and must be upgraded",
-            ));
-        };
+        let next = integer(&reply["next_question"]);
         self.has_ended = reply["ended"] == true || (next == self.after && !self.follows);
         (self.page, self.after) = (list(&reply["questions"]).to_vec().into(), next);
         self.wait = if self.follows {

@@ -103,11 +103,6 @@ impl Client {
                 let reply = client
                     .post(&address, payload, options.clone(), &headers, seal.clone())
                     .await?;
-                if reply.get("signal").is_none() {
-                    return Err(Error::needs_upgrade(
-                        "has submitted the task without its signal",
-                    ));
-                }
                 client.submitted(&address, &reply, seal)
             };
             client.at_address(&to, submit).await

@@ -511,17 +511,10 @@ impl Link {
         }
         let reference = self.upload_json(snapshot).await?;
         fields["snapshot"] = reference.to_value();
-        match self
-            .send(Update::Stored {
-                fields,
-                objects: [(OBJECT.into(), reference.header())].into(),
-            })
+        let objects = [(OBJECT.into(), reference.header())].into();
+        self.send(Update::Stored { fields, objects })
             .await
-        {
-            // An older broker accepts an object only for a result.
-            Err(refusal) if refusal.code() == "INVALID_REQUEST" => Err(too_large),
-            result => result.map(drop),
-        }
+            .map(drop)
     }
 
     /// Store a snapshot or the value of a step. In a sealed task, it is sealed already.

@@ -16,8 +16,6 @@ use crate::task::TaskStatus;
 use crate::times::optional_time_ms;
 use crate::wire::{integer, list, not_empty, optional_text, short_reason, text};
 
-const SEARCH_FIELDS: [&str; 5] = ["msg_id", "tags", "waiting", "error", "error_group"]; // an older broker ignores them
-
 /// The number of matching tasks: [`Client::task_count`].
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
@@ -98,23 +96,9 @@ impl Client {
         let (client, address) = (self.clone(), mail_address.to_owned());
         ListTasks::call(move |mut options| async move {
             let mut fields = filter!(client, options);
-            let needs_search = SEARCH_FIELDS.iter().any(|name| fields.get(name).is_some());
             (fields["limit"], fields["after"], fields["why"]) =
                 (options.limit.into(), options.after.into(), true.into());
             let reply = client.call("TASK.LIST", &[&address], fields).await?;
-            if needs_search && reply["filtered"] != true {
-                return Err(Error::needs_upgrade(
-                    "cannot search by id, tag, waiting reason or error",
-                ));
-            }
-            // A broker of release 0.7 ignores this filter, and reports no warnings.
-            let lacks_warnings = |task: &Value| task.get("warnings").is_none();
-            if options.warnings == Some(true) && list(&reply["tasks"]).iter().any(lacks_warnings) {
-                return Err(Error::new(
-                    "UNKNOWN_COMMAND",
-                    "the filter `warnings` is not supported: upgrade the broker",
-                ));
-            }
             let status = |task: &Value| {
                 TaskStatus::from_reply(client.task_id(&address, &text(&task["task"])), task)
             };

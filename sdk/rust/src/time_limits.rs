@@ -73,7 +73,7 @@ pub(crate) fn must_not_wait(message: &Message) -> bool {
     length_of(message).is_some() || header(&message.headers, RATE_LIMIT).is_some()
 }
 
-/// An older broker delivers any text of the sender in this header.
+/// A message that an earlier release has stored can have any text in this header.
 fn length_of(message: &Message) -> Option<Duration> {
     let seconds = header(&message.headers, ATTEMPT_TIMEOUT)?
         .trim()

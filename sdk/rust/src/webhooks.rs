@@ -11,8 +11,6 @@ use crate::options::{Reply, SetWebhook};
 use crate::times::optional_time_ms;
 use crate::wire::{integer, list, text};
 
-const WORK_WAITING: &str = "mailbox.work_waiting";
-
 /// The webhook of a mailbox. `Debug` does not show its secret.
 #[derive(Clone)]
 #[non_exhaustive]
@@ -75,17 +73,9 @@ impl Client {
             let fields = json!({
                 "url": url, "secret": options.secret, "events": options.events, "console_url": options.console_url,
             });
-            let webhook =
-                Webhook::from_reply(client.call("WEBHOOK.SET", &[&address], fields).await?);
-            let has_new_event = options
-                .events
-                .iter()
-                .flatten()
-                .any(|event| event != WORK_WAITING);
-            if has_new_event && webhook.events.is_empty() {
-                return Err(Error::needs_newest_release("webhooks for questions"));
-            }
-            Ok(webhook)
+            Ok(Webhook::from_reply(
+                client.call("WEBHOOK.SET", &[&address], fields).await?,
+            ))
         })
     }
 

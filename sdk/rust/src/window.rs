@@ -12,8 +12,6 @@
 //!
 //! A consumer whose messages must not arrive unasked has a window only while it is idle.
 //!
-//! A broker of an earlier release replies to each request once, as to an ordinary FETCH, or with an error.
-//!
 //! All of this runs on the thread of the connection. So a program that blocks its runtime loses its window, and the group gets
 //! the messages back.
 
@@ -27,11 +25,10 @@ use tokio::time::sleep;
 use crate::commands::{Earlier, fetch_fields};
 use crate::connection::OpenRequest;
 use crate::consumer::{Consumer, FETCH_MESSAGES_MAX, STALLED, WAIT};
-use crate::errors::Error;
 use crate::inflight::InflightMessages;
 use crate::message::Message;
 use crate::retry::either;
-use crate::wire::{WireMessage, body, messages_from};
+use crate::wire::{WireMessage, body};
 
 const BEYOND_WORKERS: usize = 16; // messages that wait while all workers are busy, so that those never wait for the network
 const LAST_TIMEOUT: Duration = Duration::from_secs(1); // for the end of a window, if the client closes
@@ -42,8 +39,6 @@ pub(crate) enum End {
     Closed,
     /// The window was lost with its connection, and perhaps with messages that were on their way.
     Lost,
-    /// The broker knows no windows.
-    Refused,
 }
 
 /// Whether async-nats can read this message in a window. It drops the connection for other names of headers.
@@ -58,10 +53,10 @@ struct Window {
     consumer: Arc<Consumer>,
     request: OpenRequest,
     size: usize,            // 0: it is closing
-    unanswered: usize, // requests; one reply ends all of them, unless the broker knows no windows
-    earlier: Vec<i64>, // the messages in flight that have not arrived in this window
+    is_unanswered: bool,    // one reply ends all requests
+    earlier: Vec<i64>,      // the messages in flight that have not arrived in this window
     lease: (String, usize), // the latest fencing token, and how many messages have arrived with it
-    is_idle: bool,     // no message has been in flight since it opened
+    is_idle: bool,          // no message has been in flight since it opened
     end: End,
 }
 
@@ -78,7 +73,7 @@ impl Consumer {
             consumer: self.clone(),
             request,
             size: 0,
-            unanswered: 0,
+            is_unanswered: false,
             is_idle: earlier.is_empty(),
             earlier,
             lease: Default::default(),
@@ -164,13 +159,10 @@ impl Window {
     }
 
     async fn send(&mut self, size: usize) {
-        let mut options = self.consumer.fetch_options(size.max(1));
-        if size == 0 {
-            options.max_wait = Some(Duration::ZERO); // for a broker that knows no windows
-        }
+        let options = self.consumer.fetch_options(size.max(1));
         let mut fields = fetch_fields(&options, Earlier::default());
         fields["config"]["window"] = size.into();
-        (self.size, self.unanswered) = (size, self.unanswered + 1);
+        (self.size, self.is_unanswered) = (size, true);
         self.request.send(body(&fields)).await;
     }
 
@@ -206,7 +198,7 @@ impl Window {
 
     /// Take the messages that are still on their way.
     async fn finish(&mut self) {
-        while self.unanswered > 0 {
+        while self.is_unanswered {
             for reply in self.request.replies().await {
                 self.on_reply(reply).await;
             }
@@ -226,39 +218,22 @@ impl Window {
             };
             self.lease.0.clone_from(&message.fence);
             self.is_idle = false;
-            return self.take(vec![message], reply.reply).await;
+            return self.take(message, reply.reply).await;
         }
-        if reply.status.is_some() {
-            return self.on_end(self.end).await;
-        }
-        match messages_from(&reply.payload) {
-            Ok(messages) => {
-                (self.size, self.unanswered, self.end) =
-                    (0, self.unanswered.saturating_sub(1), End::Refused);
-                self.take(messages, None).await;
-            }
-            Err(failure) => self.on_error(&failure).await,
-        }
-    }
-
-    /// Ends the window after an error. If the error stays, the next FETCH gets it too.
-    async fn on_error(&mut self, failure: &Error) {
-        if failure.code() == "INVALID_REQUEST" {
-            (self.size, self.end) = (0, End::Refused);
-        }
+        // This is the last reply. If it is an error that stays, the next FETCH gets it too.
         self.on_end(self.end).await;
     }
 
     async fn on_end(&mut self, end: End) {
-        (self.unanswered, self.end) = (0, end);
+        (self.is_unanswered, self.end) = (false, end);
         if self.size > 0 {
             // A request that is still on its way would open the window again, even on the next connection.
             self.send(0).await;
         }
     }
 
-    async fn take(&self, mut messages: Vec<Message>, outcome: Option<async_nats::Subject>) {
-        let consumer = &self.consumer;
+    async fn take(&self, message: Message, outcome: Option<async_nats::Subject>) {
+        let (consumer, mut messages) = (&self.consumer, vec![message]);
         consumer
             .client
             .on_fetched(&mut messages, consumer.mail_address(), true)

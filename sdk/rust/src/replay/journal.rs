@@ -59,7 +59,7 @@ pub(crate) struct Began {
     pub after: i64,
     /// Names the last outcome that its branch has received.
     pub cause: i64,
-    /// A digest of the field names in the input, by which release 0.7 tells steps apart.
+    /// A digest of the field names in the input, by which a replay tells steps apart.
     pub shape: String,
     /// `captured` of a call without a scope, in the field that release 0.7 reads.
     pub hint: String,

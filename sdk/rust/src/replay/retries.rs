@@ -10,7 +10,6 @@ use std::collections::HashSet;
 use super::calls::CallId;
 use super::journal::{Ended, Event};
 use super::machine::Machine;
-use crate::editions;
 use crate::rows::{CLEANUP, RESULT, SLEEP, STEP, SUBTASK};
 
 /// A call has failed, or the function has canceled it.
@@ -33,7 +32,8 @@ impl Machine {
         let causes = HashSet::from_iter(causes.iter().copied());
         let mut again = self.unhandled_failures(&causes, named.is_some());
         if let Some(named) = named {
-            again.extend(self.deferred_failures(&causes, named));
+            let failed = self.failures.iter().map(|each| each.call);
+            again.extend(failed.filter(|call| named.contains(call)));
         }
         again.extend(self.canceled_siblings(&again));
         // The function has not received these.
@@ -54,21 +54,6 @@ impl Machine {
             );
         }
         again
-    }
-
-    /// The calls that `RetryLater` repeats, whatever has followed them.
-    fn deferred_failures(&self, causes: &HashSet<CallId>, named: &[CallId]) -> Vec<CallId> {
-        let failed = self.failures.iter().map(|each| each.call);
-        // Only release 0.8 has repeated unnamed errors.
-        if editions::has(editions::NAMED_RETRIES) || !matches!(editions::current(), Ok(8)) {
-            return failed.filter(|call| named.contains(call)).collect();
-        }
-        if causes.is_empty() {
-            return failed
-                .filter(|call| self.error_of(*call).is_some())
-                .collect();
-        }
-        failed.filter(|call| causes.contains(call)).collect()
     }
 
     pub(super) fn error_of(&self, call: CallId) -> Option<Ended> {
