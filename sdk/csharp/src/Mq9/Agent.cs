@@ -25,7 +25,6 @@ public sealed class Agent : IAsyncDisposable
     private volatile bool _isRunning = true;
     private int _reportsSent;
     private string _completeAddress = "";
-    private bool _isTracked; // older brokers know no instances
     private bool _hasWarned;
     private Action? _release; // ends this instance in OwnAgents
 
@@ -70,7 +69,7 @@ public sealed class Agent : IAsyncDisposable
     internal bool IsRunning => _isRunning;
 
     /// <summary>
-    /// The id of the lease to which the broker has attached the agent; empty with an older broker.
+    /// The id of the lease to which the broker has attached the agent, or empty.
     /// </summary>
     internal string LeaseId { get; set; } = "";
 
@@ -194,7 +193,6 @@ public sealed class Agent : IAsyncDisposable
         {
             var reply = await AttachAsync(command, cancellation).ConfigureAwait(false);
             _declarations.OnRegistered(reply);
-            _isTracked = reply["instances"] is not null;
             if (reply["other_programs"] is JsonArray and [var program, ..])
             {
                 WarnOf($"{program}");
@@ -224,19 +222,6 @@ public sealed class Agent : IAsyncDisposable
         }
     }
 
-    /// <summary>Whether no other instance has registered. An older broker would unregister it too.</summary>
-    private async Task<bool> IsOnlyInstanceAsync()
-    {
-        var pattern = Name.EndsWith('*') ? $"{Name}*" : Name; // a star at the end stands for any text
-        var reply = await _client
-            .CommandAsync("AGENT.DISCOVER", [], new JsonObject { ["name"] = pattern })
-            .ConfigureAwait(false);
-        var cards = (reply["agents"] as JsonArray ?? []).OfType<JsonObject>();
-        return cards.Any(card =>
-            $"{card["revision"]}" == "1" && $"{card["instance"]}" == _instance
-        );
-    }
-
     /// <summary>
     /// Copies of one program share an agent on purpose. Two different ones probably have the same name by accident.
     /// </summary>
@@ -257,12 +242,9 @@ public sealed class Agent : IAsyncDisposable
         await _registration.WaitAsync().ConfigureAwait(false);
         try
         {
-            if (_isTracked || await IsOnlyInstanceAsync().ConfigureAwait(false))
-            {
-                await _client
-                    .CallAsync(new("AGENT.UNREGISTER", Identity()), CancellationToken.None)
-                    .ConfigureAwait(false);
-            }
+            await _client
+                .CallAsync(new("AGENT.UNREGISTER", Identity()), CancellationToken.None)
+                .ConfigureAwait(false);
         }
         catch (NotFoundException)
         {

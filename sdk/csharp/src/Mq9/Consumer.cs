@@ -407,14 +407,14 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
 
     internal void WakeFetching() => _hasCapacity.Set();
 
-    /// <summary>Messages of a window have arrived. Those of a broker without windows have no subject for an outcome.</summary>
-    internal void OnPushed(Window window, Message[] messages, string outcome)
+    /// <summary>A message of a window has arrived, with the subject for its outcome.</summary>
+    internal void OnPushed(Window window, Message message, string outcome)
     {
         lock (Gate)
         {
             if (
-                Take(messages, window.Lease, window, outcome)
-                || (outcome.Length > 0 && window.OnTaken(messages[0]))
+                Take([message], window.Lease, window, outcome)
+                || window.OnTaken(message)
                 || _inflight.IsUnbuffered
             )
             {
@@ -524,7 +524,6 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             IsBusy = () => !IsIdle(),
         };
         TimeSpan? windowLease = null; // if the last FETCH has probably found all messages, or the consumer is idle
-        var refusedBy = 0; // the connection whose broker has no windows
         while (!_isStopping.IsSet)
         {
             try
@@ -534,21 +533,11 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
                     await KeepWindowAsync(window).ConfigureAwait(false);
                     // While the workers have messages, a FETCH without `hold` would end their renewed leases.
                     options = options with { Hold = !(window.IsBroken && IsIdle()) };
-                    (windowLease, refusedBy) = (
-                        null,
-                        window.IsRefused ? window.Generation : refusedBy
-                    );
+                    windowLease = null;
                     continue;
                 }
                 var count = await WaitForCapacityAsync().ConfigureAwait(false);
-                if (
-                    count == 0
-                    || (
-                        windowLease is { } lease
-                        && refusedBy != Client.Connection.Generation
-                        && OpenWindow(lease)
-                    )
-                )
+                if (count == 0 || (windowLease is { } lease && OpenWindow(lease)))
                 {
                     continue;
                 }
@@ -563,10 +552,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
                 var found = fetched.Messages.Count;
                 var isRead = found > 0 && (found < count || count <= _inflight.Workers);
                 var isIdle = found == 0 && IsIdle();
-                windowLease =
-                    isRead && TakesUnasked ? fetched.Lease ?? Lease.DefaultLength
-                    : isIdle ? fetched.Lease
-                    : null;
+                windowLease = (isRead && TakesUnasked) || isIdle ? fetched.Lease : null;
                 options = options with { ForceDeliver = false, Hold = true };
                 pauses.Reset();
                 if (wasIdle && found == 0 && await IsEmptyAsync().ConfigureAwait(false))
@@ -685,7 +671,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
     /// <remarks>So do those whose previous attempts still run here, because their end would drop the new ones.</remarks>
     private bool Take(
         IReadOnlyList<Message> messages,
-        TimeSpan? length,
+        TimeSpan length,
         Window? window,
         string outcome
     )

@@ -25,20 +25,13 @@ internal sealed class Declarations(Mq9Client client, AgentMailbox own, AgentOpti
         return headers;
     }
 
-    /// <summary>Warns of each declaration that the reply does not confirm.</summary>
+    /// <summary>Warns if the reply does not confirm the replacement.</summary>
     public void OnRegistered(JsonObject reply)
     {
         if (_replaces is not null && !JsonNode.DeepEquals(reply["replaced"], true))
         {
             client.Log.Warning(
-                $"the agent \"{_replaces}\" is not replaced: "
-                    + "an exclusion prevents it, or the broker is too old"
-            );
-        }
-        if (_isTemporary && reply["temporary"] is null)
-        {
-            client.Log.Warning(
-                "the broker is too old for a temporary agent, and will keep its card"
+                $"the agent \"{_replaces}\" is not replaced: an exclusion prevents it"
             );
         }
         _replaces = null; // A later registration must not undo a rollback.

@@ -272,8 +272,12 @@ internal static class Errors
     public static RequestException TooLarge(string reason) =>
         new("PAYLOAD_TOO_LARGE", $"payload too large: {reason}");
 
-    public static RequestException TooOld(string ability) =>
-        new("UNKNOWN_COMMAND", $"the broker cannot {ability}: upgrade it");
+    public static RequestException BrokerTooOld(string server) =>
+        new(
+            "BROKER_TOO_OLD",
+            $"the broker at {server}, or another one of its cluster, is older than release 0.11; "
+                + "upgrade the brokers first"
+        );
 
     public static RequestException NoKey(string reason) => new("NO_KEY", $"no key: {reason}");
 

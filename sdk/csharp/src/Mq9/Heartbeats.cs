@@ -121,16 +121,12 @@ internal sealed class Heartbeats(Mq9Client client)
                 .ConfigureAwait(false);
             count = (int?)reply["agents"]; // absent if a shard has not replied
         }
-        catch (Mq9Exception failure) when (failure.Code != "UNKNOWN_COMMAND")
+        catch (Mq9Exception failure)
         {
             client.Log.Warning(
                 $"cannot send the heartbeat of {leased.Count} agents; retrying: {failure.Message}"
             );
             return;
-        }
-        catch (Mq9Exception) // an older broker
-        {
-            count = 0;
         }
         if (count < leased.Count(agent => agent.IsRunning))
         {

@@ -232,7 +232,7 @@ internal sealed class Inbox(Mq9Client client, string mailAddress, string groupNa
     }
 
     /// <summary>Returns null, or what happens to the message if the program does not get it.</summary>
-    private AckOptions? HandOver(Message message, TimeSpan? length)
+    private AckOptions? HandOver(Message message, TimeSpan length)
     {
         lock (_gate)
         {

@@ -4,15 +4,13 @@ namespace Mq9;
 /// <param name="mailAddress">Their mailbox.</param>
 /// <param name="groupName">Their group.</param>
 /// <param name="fence">Their fencing token.</param>
-/// <param name="length">
-/// Older brokers do not say it. Then the keeper renews the lease at once, with a length that both know.
-/// </param>
+/// <param name="length">How long the broker waits for a renewal.</param>
 /// <param name="onLost">Gets each message that the program must not process any more, with the reason.</param>
 internal sealed class Lease(
     string mailAddress,
     string groupName,
     string fence,
-    TimeSpan? length,
+    TimeSpan length,
     Action<long, Mq9Exception> onLost
 )
 {
@@ -24,7 +22,7 @@ internal sealed class Lease(
 
     public string Fence => fence;
 
-    public TimeSpan Length => length ?? DefaultLength;
+    public TimeSpan Length => length;
 
     /// <summary>The window in which the messages have arrived.</summary>
     public Window? Window { get; init; }
@@ -44,7 +42,7 @@ internal sealed class Lease(
     public HashSet<long> Unfinished { get; } = [];
 
     public void Begin(TimeSpan now, int generation) =>
-        (Arrived, End, Generation) = (now, now + Length, length is null ? 0 : generation);
+        (Arrived, End, Generation) = (now, now + Length, generation);
 
     public void OnRenewed(TimeSpan start, int generation) =>
         (End, Generation) = (start + Length, generation);

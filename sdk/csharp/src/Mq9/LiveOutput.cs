@@ -36,7 +36,7 @@ public sealed record TaskPart(PartKind Kind, object? Value, long Omitted)
     public string Text =>
         Kind is PartKind.Part or PartKind.Summary && Value is string text ? text : "";
 
-    /// <summary>The position behind this item, from which a stream can continue. An older broker has none.</summary>
+    /// <summary>The position behind this item, from which a stream can continue.</summary>
     public string Cursor { get; init; } = "";
 
     /// <summary>The value of a question; null for other items.</summary>

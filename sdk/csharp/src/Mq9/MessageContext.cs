@@ -18,7 +18,7 @@ public sealed record EarlierMessage(
     bool Summary
 )
 {
-    /// <summary>Who speaks: caller, agent or note. Empty from an older broker.</summary>
+    /// <summary>Who speaks: caller, agent or note. Empty if the stored context names none.</summary>
     public string Role { get; init; } = "";
 }
 
@@ -99,7 +99,7 @@ internal sealed record MessageContext(WireEarlier[]? Messages, int Omitted)
         {
             return JsonSerializer.Deserialize(text, WireJson.Default.MessageContext);
         }
-        catch (JsonException) // an older broker delivers the number of the sender
+        catch (JsonException) // a message of an earlier release can have the number of its sender
         {
             return null;
         }

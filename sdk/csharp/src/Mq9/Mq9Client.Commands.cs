@@ -57,8 +57,8 @@ internal sealed record Command(string Name, JsonObject Body, params string[] Tok
     }
 }
 
-/// <summary>The messages of a FETCH, and the length of their lease if it is known.</summary>
-internal sealed record Fetched(IReadOnlyList<Message> Messages, TimeSpan? Lease)
+/// <summary>The messages of a FETCH, and the length of their lease.</summary>
+internal sealed record Fetched(IReadOnlyList<Message> Messages, TimeSpan Lease)
 {
     /// <summary>No matching message before the newest one is missing.</summary>
     public bool IsComplete { get; init; }
@@ -380,13 +380,11 @@ public sealed partial class Mq9Client
             await CallAsync(command, WireJson.Default.OtherReply, cancellationToken)
                 .ConfigureAwait(false)
         ).ToObject();
-        JsonObject[] found = [.. (reply["agents"] as JsonArray ?? []).OfType<JsonObject>()];
-        // Older brokers ignore the filter.
-        var agents = Array.FindAll(found, agent =>
-            !options.Verified || JsonNode.DeepEquals(agent["verified"], true)
-        );
-        var total = agents.Length < found.Length ? null : (int?)reply["total"];
-        return new(agents, total ?? agents.Length) { Partial = (bool?)reply["partial"] ?? false };
+        JsonObject[] agents = [.. (reply["agents"] as JsonArray ?? []).OfType<JsonObject>()];
+        return new(agents, (int?)reply["total"] ?? agents.Length)
+        {
+            Partial = (bool?)reply["partial"] ?? false,
+        };
     }
 
     /// <summary>The access document: the users and the grants, one in each line.</summary>
@@ -579,24 +577,15 @@ public sealed partial class Mq9Client
                 }
             },
         };
-        MessagesReply reply;
-        try
-        {
-            reply = await CallAsync(command, WireJson.Default.MessagesReply, cancellation)
-                .ConfigureAwait(false);
-        }
-        catch (RequestException refusal)
-            when (refusal.Message.Contains("got `object` - at `$.tags`", StringComparison.Ordinal))
-        {
-            // An older broker rejects the form of fixed tags.
-            throw Errors.InvalidRequest("the broker knows no fixed tags, and must be upgraded");
-        }
+        var reply = await CallAsync(command, WireJson.Default.MessagesReply, cancellation)
+            .ConfigureAwait(false);
         var messages = FetchedMessages(
             reply,
             KnownAddress(mailAddress),
             !string.IsNullOrEmpty(options.GroupName)
         );
-        return new(messages, options.AckWait ?? Reply.Duration(reply.AckWaitMs / 1000.0))
+        var lease = options.AckWait ?? Reply.Duration(reply.AckWaitMs / 1000.0);
+        return new(messages, lease ?? Lease.DefaultLength)
         {
             IsComplete = reply.LastMsgId is not null,
         };
@@ -615,7 +604,7 @@ public sealed partial class Mq9Client
             ["mail_address"] = ack.MailAddress,
             ["mode"] = "single",
             ["outcome"] = options.Outcome == Outcome.Done ? null : Words.Of(options.Outcome),
-            ["nack"] = Wire.Optional(options.Outcome is not (Outcome.Done or Outcome.Working)), // for brokers without `outcome`
+            ["nack"] = Wire.Optional(options.Outcome is not (Outcome.Done or Outcome.Working)),
             ["reason"] = Wire.Reason(options.Reason),
             ["raised"] = options.Raised,
             ["traceback"] = options.Traceback,
@@ -634,7 +623,7 @@ public sealed partial class Mq9Client
         DeliveryLostException? lost = null;
         foreach (var batch in batches)
         {
-            body["msg_id"] = batch[^1]; // older brokers know no other field
+            body["msg_id"] = batch[^1]; // the broker's fast path needs it too
             body["msg_ids"] = Wire.List(batch.Select(JsonNode? (msgId) => msgId));
             try
             {

@@ -68,18 +68,9 @@ public sealed partial class Mq9Client
                     yield break;
                 }
             }
-            // A key has at most one message.
-            if (pages.FromId > endId || !string.IsNullOrEmpty(query.Key))
+            if (page.Next is null || pages.FromId > endId)
             {
                 yield break;
-            }
-            if (pages.IsStalled)
-            {
-                if (!await pages.HasLaterMessageAsync(cancellationToken).ConfigureAwait(false))
-                {
-                    yield break;
-                }
-                pages.SkipEmptyPage();
             }
         }
     }

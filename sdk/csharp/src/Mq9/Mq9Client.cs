@@ -46,7 +46,6 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
     /// <param name="options">Credentials, TLS and deadlines.</param>
     public Mq9Client(string? servers = null, ConnectOptions? options = null)
     {
-        _ = Editions.Current(); // An unknown edition must fail here, and not during a task.
         options ??= new();
         servers ??= Variables.Get("MQ9_URL") ?? Variables.DefaultUrl;
         _timeout = Clock.Bounded(options.Timeout);

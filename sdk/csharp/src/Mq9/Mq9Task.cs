@@ -403,7 +403,7 @@ public sealed partial class Mq9Task : IMq9Task
     )
     {
         var claim = Wire.Optional(person);
-        var status = await StatusForAnswerAsync(claim, cancellationToken).ConfigureAwait(false);
+        var status = (await CurrentAsync(cancellationToken).ConfigureAwait(false)).ToStatus(Id);
         question = Wire.Optional(question) ?? _questionId;
         string? only = null;
         if (
@@ -664,21 +664,8 @@ public sealed partial class Mq9Task : IMq9Task
 
     private async Task<string?> OnlyQuestionOfSubtaskAsync(CancellationToken cancellation)
     {
-        TaskNode[] asking;
-        try
-        {
-            asking =
-            [
-                .. (await TreeAsync(cancellation).ConfigureAwait(false))
-                    .Skip(1)
-                    .Where(node => node.Question is not null),
-            ];
-        }
-        catch (RequestException failure)
-            when (failure.Code is "UNKNOWN_COMMAND" or "INVALID_REQUEST")
-        {
-            return null; // the broker has no subtasks
-        }
+        var nodes = await TreeAsync(cancellation).ConfigureAwait(false);
+        TaskNode[] asking = [.. nodes.Skip(1).Where(node => node.Question is not null)];
         return asking.Length <= 1
             ? asking.FirstOrDefault()?.Question?.Id
             : throw Errors.InvalidRequest(
@@ -771,23 +758,6 @@ public sealed partial class Mq9Task : IMq9Task
             "text" => Encoding.UTF8.GetString(content),
             _ => content,
         };
-    }
-
-    /// <summary>An older broker would drop the name of the person.</summary>
-    private async Task<Mq9TaskStatus> StatusForAnswerAsync(
-        string? person,
-        CancellationToken cancellation
-    )
-    {
-        var reading = person is null
-            ? CurrentAsync(cancellation)
-            : GetAsync(Answered.Probe(), TimeSpan.Zero, cancellation);
-        var reply = await reading.ConfigureAwait(false);
-        return person is null || reply.Answers is not null
-            ? reply.ToStatus(Id)
-            : throw Errors.Unavailable(
-                "answers on behalf of a person need the newest release on all brokers"
-            );
     }
 
     private async Task<bool> AnswerOwnAsync(

@@ -168,19 +168,10 @@ public sealed partial class Mq9Client
                 .ConfigureAwait(false);
             address = reply.MailAddress ?? text;
         }
-        catch (RequestException older) when (older.Code == "UNKNOWN_COMMAND")
-        {
-            address = text;
-        }
         catch (RequestException) // the request with the text gets the error that the program expects
         {
             _addresses.TryRemove(text, out _);
             return text;
-        }
-        // An older broker looks for a local agent with this name, which must not get remote mail.
-        if (text.Contains('@') && !address.Contains('@'))
-        {
-            address = text;
         }
         if (_addresses.Count >= KnownNamesMax)
         {

@@ -132,7 +132,7 @@ public sealed record TaskQuestion(
 /// <summary>Who has answered a question, and when.</summary>
 /// <param name="User">The authenticated user, or an empty text.</param>
 /// <param name="Time">
-/// By the clock of the broker; null if an older broker or worker has left no record.
+/// By the clock of the broker; null if the stored answer has no record.
 /// </param>
 /// <param name="OnBehalfOf">
 /// The person for whom that user says it has answered, or an empty text. Nobody has checked it.
@@ -160,7 +160,7 @@ public sealed record Answered(string User, DateTimeOffset? Time, string OnBehalf
         {
             return json?.Deserialize(RunJson.Default.WireAnswered)?.ToRecord();
         }
-        catch (JsonException) // an older broker delivers any header
+        catch (JsonException) // an answer of an earlier release can have any header
         {
             return null;
         }

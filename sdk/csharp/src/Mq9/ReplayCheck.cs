@@ -59,7 +59,7 @@ internal sealed class ReplayCheck(
     public bool IsStrict => isStrict;
 
     public Lease? LeaseOf(Message message) =>
-        new(address, Consumer.DefaultGroup, "", null, (_, _) => { });
+        new(address, Consumer.DefaultGroup, "", Lease.DefaultLength, (_, _) => { });
 
     public void AddWorker() { }
 

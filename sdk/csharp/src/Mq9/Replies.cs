@@ -240,8 +240,7 @@ internal sealed record SentReply(
     bool Quarantined,
     string? Task,
     string? MailAddress,
-    string? DelayId,
-    long? Signal
+    string? DelayId
 ) : Reply
 {
     public Receipt ToReceipt() =>
@@ -460,7 +459,7 @@ internal sealed record TaskReply(
     string[]? Running,
     string? InputPreview,
     int FailedAttempts,
-    int? Warnings,
+    int Warnings,
     WireSignal[]? UnreadSignals,
     long? QuestionId,
     bool Resumed,
@@ -493,7 +492,7 @@ internal sealed record TaskReply(
             Running = Running ?? [],
             InputPreview = InputPreview ?? "",
             FailedAttempts = FailedAttempts,
-            Warnings = Warnings ?? 0,
+            Warnings = Warnings,
             Pause = Waiting?.ToPause(),
             UnreadSignals = UnreadSignals?.Select(ToUnread).ToArray() ?? [],
             QuestionId = QuestionId,
@@ -508,4 +507,4 @@ internal sealed record TaskReply(
         new(signal.Number, signal.Name ?? "", Time(signal.TimeMs));
 }
 
-internal sealed record TasksReply(TaskReply[]? Tasks, string? Next, bool Filtered) : Reply;
+internal sealed record TasksReply(TaskReply[]? Tasks, string? Next) : Reply;

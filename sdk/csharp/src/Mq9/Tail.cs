@@ -73,20 +73,10 @@ internal sealed class Tail(Mq9Client client, string mailAddress, StartOptions st
     {
         var page = await _pages.ReadAsync(cancellation).ConfigureAwait(false);
         _isBehind = page.Next is not null;
-        if (_pages.IsStalled && fetched is [.., var last])
-        {
-            _pages.SkipEmptyPage();
-            _pages.FromId = Math.Min(_pages.FromId, last.MsgId + 1);
-        }
-        var covered = fetched.Where(each => each.MsgId < _pages.FromId);
+        var covered = Array.FindAll(fetched, each => each.MsgId < _pages.FromId);
         var merged = covered.UnionBy(page.Messages, each => each.MsgId);
-        Message[] messages = [.. merged.OrderBy(each => each.MsgId)];
-        // After a stalled page without messages, the start time can still be ahead.
-        if (messages.Length > 0 || !_pages.IsStalled)
-        {
-            MoveTo(_pages.FromId);
-        }
-        return messages;
+        MoveTo(_pages.FromId);
+        return [.. merged.OrderBy(each => each.MsgId)];
     }
 
     private void MoveTo(long msgId)

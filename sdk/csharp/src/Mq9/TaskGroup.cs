@@ -98,7 +98,7 @@ public sealed class TaskGroup
         [EnumeratorCancellation] CancellationToken cancellationToken = default
     )
     {
-        // No end of a task ends the wait. The first request does not wait, so that an older broker is an error at once.
+        // No end of a task ends the wait. The first request does not wait.
         for (
             var (after, wait) = (0L, TimeSpan.Zero);
             ;
@@ -113,12 +113,7 @@ public sealed class TaskGroup
             };
             var page = await PageAsync(position, wait, TimeSpan.MaxValue, cancellationToken)
                 .ConfigureAwait(false);
-            var questions =
-                page.Questions
-                ?? throw Errors.InvalidRequest(
-                    "the broker lists no questions, and must be upgraded"
-                );
-            foreach (var member in questions)
+            foreach (var member in page.Questions ?? [])
             {
                 var task = TaskOf(member);
                 var isOpen = member.Question is { } ofSubtask

@@ -39,10 +39,6 @@ public record TaskFilter
     /// <summary>Only tasks that have replay warnings.</summary>
     public bool Warnings { get; init; }
 
-    /// <summary>An older broker would ignore these filters.</summary>
-    internal bool NeedsSearch =>
-        (MsgId ?? Waiting ?? Error ?? ErrorGroup) is not null || Tags is [_, ..];
-
     internal JsonObject ToJson() =>
         new JsonObject
         {
@@ -209,18 +205,6 @@ public sealed partial class Mq9Client
                 cancellationToken
             )
             .ConfigureAwait(false);
-        if (options.NeedsSearch && !reply.Filtered)
-        {
-            throw Errors.TooOld("search tasks");
-        }
-        // A broker of release 0.7 ignores this filter, and reports no warnings.
-        if (options.Warnings && (reply.Tasks ?? []).Any(task => task.Warnings is null))
-        {
-            throw new RequestException(
-                "UNKNOWN_COMMAND",
-                "the filter Warnings is not supported: upgrade the broker"
-            );
-        }
         var address = Wire.PublicAddress(KnownAddress(mailAddress));
         var tasks = (reply.Tasks ?? []).Select(task => task.ToStatus($"{address}/{task.Task}"));
         return new([.. tasks], Wire.Optional(reply.Next));

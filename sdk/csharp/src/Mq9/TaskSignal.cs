@@ -73,8 +73,6 @@ public sealed partial class Mq9Client
             .WithHeader("mq9-task", "new")
             .WithHeader("mq9-signal", signal.Header(this, seal));
         var reply = await PostAsync(input, cancellationToken).ConfigureAwait(false);
-        return reply.Signal is null
-            ? throw Errors.TooOld("store a signal with a task, and has stored only the task")
-            : Submitted(input.At(KnownAddress(input.Address)), reply.Task, reply.MailAddress);
+        return Submitted(input.At(KnownAddress(input.Address)), reply.Task, reply.MailAddress);
     }
 }

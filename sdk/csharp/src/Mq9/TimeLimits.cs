@@ -15,7 +15,8 @@ internal static class TimeLimits
     /// <summary>The broker counts from the delivery, so its limit ends up to this time before that of the client.</summary>
     public static readonly TimeSpan Earlier = TimeSpan.FromSeconds(1);
 
-    /// <summary>How long this attempt may take, or null. An older broker delivers any text of the sender.</summary>
+    /// <summary>How long this attempt may take, or null.</summary>
+    /// <remarks>A message that an earlier release has stored can have any text in the header.</remarks>
     public static TimeSpan? Of(Message message) =>
         message.Headers.TryGetValue(Header, out var text)
         && double.TryParse(text, NumberStyles.Float, CultureInfo.InvariantCulture, out var seconds)

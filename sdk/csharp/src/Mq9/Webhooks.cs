@@ -84,14 +84,8 @@ public sealed partial class Mq9Client
             ["events"] = events is null ? null : new JsonArray([.. events]),
             ["console_url"] = consoleUrl,
         };
-        var webhook = await WebhookAsync(new("WEBHOOK.SET", body, mailAddress), cancellationToken)
+        return await WebhookAsync(new("WEBHOOK.SET", body, mailAddress), cancellationToken)
             .ConfigureAwait(false);
-        var isIgnored = events?.Except(webhook.Events).Any() == true; // by an older broker
-        return isIgnored
-            ? throw Errors.Unavailable(
-                "webhooks for questions need the newest release on all brokers"
-            )
-            : webhook;
     }
 
     /// <summary>The webhook of a mailbox.</summary>

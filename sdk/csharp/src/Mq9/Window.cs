@@ -8,8 +8,7 @@ namespace Mq9;
 /// <remarks>
 /// <para>A window saves requests while messages arrive one by one. For many messages at once, ordinary FETCHes are cheaper. So a
 /// consumer opens a window after a FETCH that has found all messages. It grows while it is full and the workers are fast, and
-/// shrinks when they become slow. If it is full and cannot grow, it ends, and the consumer fetches batches. A broker of an
-/// earlier release replies once, as to an ordinary FETCH, or with an error.</para>
+/// shrinks when they become slow. If it is full and cannot grow, it ends, and the consumer fetches batches.</para>
 /// <para>A consumer whose messages must not arrive unasked has a window only while it is idle.</para>
 /// <para>Each object opens once. Only the task that fetches sends its requests. The lock of the keeper protects its size.</para>
 /// </remarks>
@@ -53,9 +52,6 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
     public bool IsIdle => _isIdle;
 
     public bool IsClosed => _isClosed;
-
-    /// <summary>Whether the broker has no windows.</summary>
-    public bool IsRefused { get; private set; }
 
     /// <summary>Whether it has ended with the connection, so that messages may have been lost on their way.</summary>
     public bool IsBroken { get; private set; }
@@ -126,9 +122,7 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
         };
         try
         {
-            await (
-                IsRefused ? Task.CompletedTask : attempts.RunAsync(EndAsync, Decode)
-            ).ConfigureAwait(false);
+            await attempts.RunAsync(EndAsync, Decode).ConfigureAwait(false);
         }
         catch (Mq9Exception failure) when (!failure.Retryable)
         {
@@ -150,27 +144,17 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
         Client.Connection.StopListening(_token);
     }
 
-    /// <summary>A message, or the last reply: empty, an error, or the messages of a broker that knows no windows.</summary>
+    /// <summary>A message, or the last reply. If that is an error that stays, the next FETCH gets it too.</summary>
     public void OnReply(Frame reply)
     {
-        if (reply.ReplySubject.Length > 0)
+        if (reply.ReplySubject.Length == 0)
         {
-            Take(new([WireMessage.Pushed(reply)], null), reply.ReplySubject);
+            End();
             return;
         }
-        try
-        {
-            if (!reply.Payload.IsEmpty)
-            {
-                Take(Reply.Decode(reply.Payload.Span, WireJson.Default.MessagesReply), "");
-                IsRefused = true;
-            }
-        }
-        catch (Mq9Exception failure)
-        {
-            IsRefused = failure.Code == "INVALID_REQUEST";
-        }
-        End();
+        MessagesReply pushed = new([WireMessage.Pushed(reply)], null);
+        var messages = Client.FetchedMessages(pushed, _address, hasGroup: true);
+        consumer.OnPushed(this, messages[0], reply.ReplySubject);
     }
 
     public void OnLost()
@@ -179,16 +163,12 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
         End();
     }
 
-    private void Take(MessagesReply reply, string outcome) =>
-        consumer.OnPushed(this, Client.FetchedMessages(reply, _address, hasGroup: true), outcome);
-
     private Request NewRequest(int size)
     {
         var config = new JsonObject
         {
             ["window"] = size,
             ["num_msgs"] = Math.Max(1, size),
-            ["max_wait_ms"] = 0, // so a broker without windows replies at once
             ["ack_wait_ms"] = Wire.Milliseconds(lease),
             ["mailbox_ack_wait"] = Wire.Optional(consumer.Options.AckWait is null),
             ["fence"] = true,

@@ -88,7 +88,7 @@ internal static class Decisions
     public static async Task<long> SynchronizedClockMsAsync(Run run)
     {
         var link = run.Link;
-        if (link is { HasTask: true, IsSealed: false } && run.Store.Format is null)
+        if (link is { HasTask: true, IsSealed: false } && !run.Store.HasClock)
         {
             using var work = await run.Waits.BeginWorkAsync().ConfigureAwait(false);
             var command = new Command("TASK.STEPS", new() { ["limit"] = 1 });

@@ -177,7 +177,7 @@ internal sealed class Connection : ILinkEvents
             _closing.Token
         );
         // A wrong address fails soon, because there are few attempts.
-        var race = new Race(_options, _tls, this, _log)
+        var race = new Race(_options, _tls, _exchange.ProbeInbox, this, _log)
         {
             Attempts = Math.Max(1, _options.ReconnectAttempts ?? 1),
         };
@@ -199,7 +199,7 @@ internal sealed class Connection : ILinkEvents
     /// <summary>Returns null if the client is closed, or has used up its attempts.</summary>
     private async Task<Link?> ReconnectAsync(Task<Server[]>? announced)
     {
-        var race = new Race(_options, _tls, this, _log)
+        var race = new Race(_options, _tls, _exchange.ProbeInbox, this, _log)
         {
             Attempts = _options.ReconnectAttempts ?? long.MaxValue,
             IsReconnect = true,
@@ -289,7 +289,7 @@ internal sealed class Connection : ILinkEvents
     /// </summary>
     private async Task MoveAsync(Link link, Server server)
     {
-        var race = new Race(_options, _tls, this, _log);
+        var race = new Race(_options, _tls, _exchange.ProbeInbox, this, _log);
         if (
             await race.RunAsync([server], others: null, _closing.Token).ConfigureAwait(false)
             is not { } next
@@ -340,7 +340,7 @@ internal sealed class Connection : ILinkEvents
     private Mq9Exception ConnectError(Exception? cause) =>
         cause switch
         {
-            Mq9Exception unreadableCredential => unreadableCredential,
+            Mq9Exception error => error, // a credential is unreadable, or the broker is too old
             RejectedException { IsForCredentials: true } => Errors.Forbidden(
                 "the server rejected these credentials",
                 cause

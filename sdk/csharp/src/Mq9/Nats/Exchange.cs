@@ -65,6 +65,9 @@ internal sealed partial class Exchange(
 
     public byte[] Subscription => Frames.Subscribe($"{_inbox}*");
 
+    /// <summary>The reply subject for <see cref="ReleaseCheck"/>.</summary>
+    public string ProbeInbox => $"{_inbox}probe";
+
     public bool HasListeners => !_listeners.IsEmpty;
 
     public bool HasRequests

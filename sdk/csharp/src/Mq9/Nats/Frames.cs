@@ -1,5 +1,6 @@
 using System.Globalization;
 using System.Text;
+using System.Text.Json.Serialization;
 
 namespace Mq9.Nats;
 
@@ -14,7 +15,8 @@ internal sealed record ServerInfo(
     string? Cluster,
     int? ClientPort,
     string? ServerIp,
-    int? Port
+    int? Port,
+    [property: JsonPropertyName("mq9_level")] int? Level
 );
 
 /// <summary>A frame of the server. The argument of MSG and HMSG is the subject; that of others is the rest of the line.</summary>
@@ -57,6 +59,10 @@ internal static class Frames
 
     public static byte[] Subscribe(string subject) =>
         Encoding.UTF8.GetBytes($"SUB {subject} 1\r\n");
+
+    /// <summary>A subscription that ends after one message.</summary>
+    public static byte[] SubscribeOnce(string subject) =>
+        Encoding.UTF8.GetBytes($"SUB {subject} 0\r\nUNSUB 0 1\r\n");
 
     /// <summary>The encoded headers. The caller has checked their names and values.</summary>
     public static byte[] HeaderBlock(IReadOnlyDictionary<string, string>? headers)

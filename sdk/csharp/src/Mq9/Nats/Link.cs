@@ -140,6 +140,37 @@ internal sealed class Link(Server server, IPAddress ip, TlsSettings tls, ILinkEv
             .WriteAsync((byte[])[.. Frames.Connect(fields), .. Frames.Ping], cancellation)
             .ConfigureAwait(false);
         await ReadUntilAsync("PONG", cancellation).ConfigureAwait(false);
+    }
+
+    /// <summary>Sends one request between the login and <see cref="Start"/>, and reads its reply.</summary>
+    public async Task<Frame> RequestAsync(
+        string subject,
+        string inbox,
+        byte[] payload,
+        CancellationToken cancellation
+    )
+    {
+        var request = Frames.Publish(subject, inbox, [], payload);
+        byte[] frames = [.. Frames.SubscribeOnce(inbox), .. request];
+        await _stream.WriteAsync(frames, cancellation).ConfigureAwait(false);
+        while (true)
+        {
+            var frame = await _reader.ReadAsync(cancellation).ConfigureAwait(false);
+            if (frame.Verb is "MSG" or "HMSG")
+            {
+                return frame;
+            }
+            OnFrame(frame);
+            if (IsRejected)
+            {
+                throw new RejectedException(LastError);
+            }
+        }
+    }
+
+    /// <summary>Reads and writes in the background, until the link is lost.</summary>
+    public void Start()
+    {
         _ = Task.Run(ReadFramesAsync, CancellationToken.None);
         _ = Task.Run(WriteFramesAsync, CancellationToken.None);
     }

@@ -9,7 +9,13 @@ namespace Mq9.Nats;
 /// Each address has its own loop, so one that is dead or hangs does not delay the others. The loops start in the order of
 /// preference, and the client logs in where an acceptable greeting arrives first.
 /// </remarks>
-internal sealed class Race(ConnectOptions options, TlsSettings tls, ILinkEvents events, Log log)
+internal sealed class Race(
+    ConnectOptions options,
+    TlsSettings tls,
+    string probeInbox,
+    ILinkEvents events,
+    Log log
+)
 {
     private const double GreetingShare = 0.4; // of the timeout; with the next dial, a load balancer can select another broker
 
@@ -27,7 +33,7 @@ internal sealed class Race(ConnectOptions options, TlsSettings tls, ILinkEvents 
 
     /// <summary>
     /// Whether this is a reconnect. Otherwise the timeout limits the whole race, and rejected
-    /// credentials end it.
+    /// credentials or a broker that is too old end it.
     /// </summary>
     public bool IsReconnect { get; init; }
 
@@ -46,7 +52,7 @@ internal sealed class Race(ConnectOptions options, TlsSettings tls, ILinkEvents 
         failure switch
         {
             null or OperationCanceledException => "no answer in time",
-            Mq9Exception unreadable => unreadable.Text,
+            Mq9Exception error => error.Text,
             SocketException { SocketErrorCode: SocketError.ConnectionRefused } =>
                 "connection refused",
             SocketException
@@ -229,12 +235,19 @@ internal sealed class Race(ConnectOptions options, TlsSettings tls, ILinkEvents 
             using var deadline = Deadline(options.ConnectTimeout);
             deadline.Token.ThrowIfCancellationRequested();
             await link.LogInAsync(login, deadline.Token).ConfigureAwait(false);
+            await ReleaseCheck.RunAsync(link, probeInbox, deadline.Token).ConfigureAwait(false);
+            link.Start();
             _winner = link;
             await _ended.CancelAsync().ConfigureAwait(false);
         }
         catch (RejectedException rejection) when (rejection.IsForCredentials && !IsReconnect)
         {
             await _ended.CancelAsync().ConfigureAwait(false); // servers delay the answer to each wrong password
+            throw;
+        }
+        catch (Mq9Exception failure) when (failure.Code == "BROKER_TOO_OLD" && !IsReconnect)
+        {
+            await _ended.CancelAsync().ConfigureAwait(false);
             throw;
         }
         finally

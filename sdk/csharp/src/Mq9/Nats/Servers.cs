@@ -76,11 +76,9 @@ internal sealed record Origin(Server Configured, string? Cluster, bool IsTls)
         };
     }
 
-    /// <summary>
-    /// Whether a greeting comes from the same cluster. Before release 0.6, brokers have no id.
-    /// </summary>
+    /// <summary>Whether a greeting comes from the same cluster.</summary>
     public bool IsSameCluster(ServerInfo greeting) =>
-        greeting.Cluster == Cluster && (Cluster is not null || greeting.ConnectUrls is not null);
+        Cluster is not null && greeting.Cluster == Cluster;
 }
 
 /// <summary>What the client may dial: the configured addresses and, unless this leaves its path, the announced ones.</summary>

@@ -149,20 +149,6 @@ internal sealed class Upload(Mq9Client client, string address, bool isSealed)
         return new(Wire.Subject("OBJECT.PUT", to), _object.Encrypt(number, part), headers);
     }
 
-    private async Task<Reply> PutAsync(Request request, CancellationToken cancellation)
-    {
-        try
-        {
-            return await client
-                .TransferAsync(request, WireJson.Default.Reply, cancellation)
-                .ConfigureAwait(false);
-        }
-        catch (RequestException failure) when (failure.Code == "UNKNOWN_COMMAND")
-        {
-            var limit = client.Connection.MaxPayload;
-            throw Errors.TooLarge(
-                $"this broker stores messages and results of up to {limit} bytes, its max_payload; upgrade it to send files"
-            );
-        }
-    }
+    private Task<Reply> PutAsync(Request request, CancellationToken cancellation) =>
+        client.TransferAsync(request, WireJson.Default.Reply, cancellation);
 }

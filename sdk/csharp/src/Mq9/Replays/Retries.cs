@@ -44,13 +44,6 @@ internal sealed class Retries
             // Repeating an error that the exception does not name could pay by card after a
             // fallback has paid by wallet.
             again.AddRange(_failures.Keys.Where(causes.Contains));
-
-            // Only release 0.8 has done that.
-            var repeatsAll = !Editions.Has(Editions.NamedRetries) && Editions.Current() == 8;
-            if (repeatsAll && causes.Count == 0)
-            {
-                again.AddRange(_failures.Keys.Where(each => each.HasError));
-            }
         }
 
         // An error cancels the other branches of its group. If it runs again, so must they.

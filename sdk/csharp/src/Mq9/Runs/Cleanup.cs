@@ -49,7 +49,7 @@ internal sealed class Cleanup : IEnding
     public static async Task AddAsync(Run run, StepPlan plan, CancellationToken cancellation)
     {
         run.BeginWait(nameof(RunningTask.OnAbortAsync));
-        run.Link.NeedsRecipients |= Editions.Has(Editions.KeyWaits);
+        run.Link.NeedsRecipients = true;
         run.BecomeDurable();
         var input = run.InputOf(Kind.Cleanup, plan.Name, plan.Input);
         var call = run.Describe(Kind.Cleanup, plan.Name, input);

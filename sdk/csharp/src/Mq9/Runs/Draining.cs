@@ -39,7 +39,7 @@ internal sealed class Draining(Run run)
         using var work = await run.Waits.BeginWorkAsync().ConfigureAwait(false);
         var reply = await run.Link.ReadQueueAsync().ConfigureAwait(false);
 
-        // If the broker cannot say, a hand-over is safe: it repeats no step.
+        // If the broker does not reply, a hand-over is safe: it repeats no step.
         return reply?.Successor != false || LacksTime(step);
     }
 

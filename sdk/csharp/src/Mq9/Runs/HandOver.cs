@@ -53,7 +53,6 @@ internal sealed class HandOver(RunningTask task, TaskSnapshot snapshot) : IEndin
             body["state"] = Words.Of(TaskState.InputRequired);
             body["event"] = Wire.Raw(asked.Question);
             body["ask"] = asked.Rules;
-            asked.Call = run.Store.IsUnordered ? 0 : asked.Call;
 
             // A JavaScript caller of release 0.7 cannot answer a sealed question that has a key.
             // The key matters only if another wait can resume the task while the question is open.

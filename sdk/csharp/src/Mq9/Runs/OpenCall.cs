@@ -184,7 +184,7 @@ internal sealed class OpenCall(Run run, Call call, Task result, CancellationToke
     private Task YieldToQuestionAsync()
     {
         var age = run.Waits.QuestionAge();
-        if (age <= Waits.QuestionMax || run.Link.IsSealed || run.Store.IsUnordered)
+        if (age <= Waits.QuestionMax || run.Link.IsSealed)
         {
             return Task.CompletedTask;
         }

@@ -70,7 +70,7 @@ internal sealed class Row(string kind, Label label)
 
     public long DueMs { get; set; }
 
-    /// <summary>An older broker does not know these kinds.</summary>
+    /// <summary>Whether the row serves only the replay, and belongs to no call.</summary>
     public bool IsAboutReplay => kind is Runs.Kind.Calls or Runs.Kind.Warning or Runs.Kind.Repair;
 
     /// <summary>A row that only carries events.</summary>
@@ -198,7 +198,6 @@ internal sealed record StepsReply(
     long NowMs,
     long Round,
     long RetriedAt,
-    int? Journal,
     JsonElement? Snapshot,
     bool SnapshotObject,
     bool Corrected,

@@ -26,7 +26,6 @@ internal sealed class RowWriter(TaskLink link, StepStore store, Waits waits)
     private static readonly TimeSpan RunningAfter = TimeSpan.FromSeconds(1); // then the broker learns the name of a step
 
     private readonly ConcurrentDictionary<Call, string> _running = [];
-    private readonly ConcurrentQueue<RowWrite> _markers = []; // see UnorderedJournal
     private readonly Lock _gate = new(); // protects the next field
     private Task? _writing;
     private volatile bool _isRunningDue;
@@ -36,10 +35,7 @@ internal sealed class RowWriter(TaskLink link, StepStore store, Waits waits)
     /// <summary>Rows stay here until the run is durable.</summary>
     public ConcurrentQueue<RowWrite> Queue { get; } = [];
 
-    /// <summary>The queue of the next request. Patch markers go first.</summary>
-    private ConcurrentQueue<RowWrite> Pending => _markers.IsEmpty ? Queue : _markers;
-
-    private bool HasWork => !Pending.IsEmpty || _isRunningDue;
+    private bool HasWork => !Queue.IsEmpty || _isRunningDue;
 
     public void Add(RowWrite write, ReadOnlySpan<JournalEvent> events)
     {
@@ -94,7 +90,7 @@ internal sealed class RowWriter(TaskLink link, StepStore store, Waits waits)
         while (HasMore())
         {
             await (
-                Pending.TryPeek(out var first) ? WriteNextAsync(first) : ReportRunningAsync()
+                Queue.TryPeek(out var first) ? WriteNextAsync(first) : ReportRunningAsync()
             ).ConfigureAwait(false);
         }
     }
@@ -125,28 +121,11 @@ internal sealed class RowWriter(TaskLink link, StepStore store, Waits waits)
     }
 
     private RowWrite Dequeue() =>
-        Pending.TryDequeue(out var write) ? write : throw new InvalidOperationException("no row");
-
-    /// <summary>Queues the patch markers of a row next, if the broker drops the order.</summary>
-    private bool QueueMarkers(Row row)
-    {
-        var markers = store.IsUnordered ? UnorderedJournal.TakeMarkerRows(row) : [];
-        Array.ForEach(markers, marker => _markers.Enqueue(new(marker)));
-        return markers is not [];
-    }
+        Queue.TryDequeue(out var write) ? write : throw new InvalidOperationException("no row");
 
     private async Task WriteNextAsync(RowWrite first)
     {
         (first.Row.Order, _orphans) = ([.. _orphans, .. first.Row.Order], []);
-        if (QueueMarkers(first.Row))
-        {
-            return;
-        }
-        if (store.IsUnordered && first.Row.IsAboutReplay)
-        {
-            Dequeue().Stored.SetResult();
-            return;
-        }
         List<JsonObject> items = [];
         try
         {
@@ -165,7 +144,7 @@ internal sealed class RowWriter(TaskLink link, StepStore store, Waits waits)
         List<JsonObject> items = [];
         var (sizeBytes, isSuspect) = (0L, _aloneCount > 0);
         _aloneCount = Math.Max(_aloneCount - 1, 0);
-        foreach (var (row, times, sends) in Pending.Take(RowsMax))
+        foreach (var (row, times, sends) in Queue.Take(RowsMax))
         {
             var item = store.Item(row);
             (item["duration_ms"], item["delay_ms"], item["at_ms"]) = (
@@ -174,12 +153,7 @@ internal sealed class RowWriter(TaskLink link, StepStore store, Waits waits)
                 times.AtMs
             );
             sizeBytes += Wire.Json(item.WithoutNulls()).Length;
-            if (
-                isSuspect
-                || sends is [_, ..]
-                || sizeBytes > link.Place.InlineBytesMax
-                || store.IsUnordered
-            )
+            if (isSuspect || sends is [_, ..] || sizeBytes > link.Place.InlineBytesMax)
             {
                 return items is [] ? [item] : items;
             }
@@ -207,24 +181,16 @@ internal sealed class RowWriter(TaskLink link, StepStore store, Waits waits)
         };
         var reply = await link.SendUpdateAsync(body, reference, files: null, link.Stopping)
             .ConfigureAwait(false);
-        var last =
-            reply.LastStep
-            ?? throw new TaskFailedException(
-                "the broker cannot store steps: upgrade it, and then retry the task"
-            );
+        var last = reply.LastStep;
         store.OnReply(reply.NowMs);
-        store.Format ??= reply.Journal ?? 1;
-        List<Row> written = [];
         for (var number = last - items.Count + 1; number <= last; number++)
         {
             var write = Dequeue();
             write.Row.Number = number;
             write.Row.DueMs = (reply.NowMs + write.Times.DelayMs) ?? write.Times.AtMs ?? 0;
             store.Add(write.Row);
-            written.Add(write.Row);
             write.Stored.SetResult();
         }
-        written.ForEach(row => QueueMarkers(row)); // this reply can be the first sign of the format
     }
 
     private void OnRefused(Row first, int count, Exception failure)
@@ -232,14 +198,6 @@ internal sealed class RowWriter(TaskLink link, StepStore store, Waits waits)
         if (count > 1)
         {
             _aloneCount = count;
-        }
-        else if (
-            failure is Mq9Exception { Code: "INVALID_REQUEST" }
-            && first.IsAboutReplay
-            && store.Format is null
-        )
-        {
-            store.Format = Journal.Format - 1;
         }
         else
         {

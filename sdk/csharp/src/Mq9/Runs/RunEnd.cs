@@ -8,8 +8,6 @@ namespace Mq9.Runs;
 /// <summary>What the end of a function means for its journal: a pause, or calls that run again.</summary>
 internal sealed class RunEnd(Run run)
 {
-    private static readonly TimeSpan Pause = TimeSpan.FromSeconds(30); // with an older broker, the task returns after this time
-
     // The exceptions that are the outcomes of calls.
     private readonly ConcurrentDictionary<Exception, Call[]> _thrown = new(
         ReferenceEqualityComparer.Instance
@@ -103,14 +101,14 @@ internal sealed class RunEnd(Run run)
                 link.IsSealed ? mismatch.Actual : mismatch.Actual + mismatch.Detail
             ),
         };
-        var reply = await link.SendUpdateAsync(
+        await link.SendUpdateAsync(
                 new() { ["pause"] = fields.WithoutNulls(), ["raised"] = false },
                 stored: null,
                 files: null,
                 CancellationToken.None
             )
             .ConfigureAwait(false);
-        Release = reply.Journal is null ? new(Pause, mismatch.Message) : null;
+        Release = null;
         IsPaused = true;
     }
 

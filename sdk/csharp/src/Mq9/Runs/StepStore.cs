@@ -29,11 +29,8 @@ internal sealed class StepStore(TaskLink link, string name)
 
     public long LastNumber => _rows is [.., var last] ? last.Number : 0;
 
-    /// <summary>The journal format that the broker can store; null until it has replied.</summary>
-    public int? Format { get; set; }
-
-    /// <summary>The broker is too old for the field <c>order</c>.</summary>
-    public bool IsUnordered => Format < Journal.Format;
+    /// <summary>Whether a reply has told the time of the broker.</summary>
+    public bool HasClock { get; private set; }
 
     /// <summary>How often a retry has dropped rows.</summary>
     public long Round { get; private set; }
@@ -48,7 +45,7 @@ internal sealed class StepStore(TaskLink link, string name)
     public long CorrectedAt { get; private set; }
 
     /// <summary>
-    /// Whether a corrected input has kept rows. An older broker reports only kept answers.
+    /// Whether a corrected input has kept rows. Older journals record only kept answers.
     /// </summary>
     public bool MayHaveRowsOfOldInput => CorrectedAt > 0 || HasCorrectedInput;
 
@@ -58,7 +55,11 @@ internal sealed class StepStore(TaskLink link, string name)
     private static long MonotonicMs => (long)Clock.Now.TotalMilliseconds;
 
     /// <summary>A reply contains the time of the broker.</summary>
-    public void OnReply(long nowMs) => Volatile.Write(ref _offsetMs, nowMs - MonotonicMs);
+    public void OnReply(long nowMs)
+    {
+        Volatile.Write(ref _offsetMs, nowMs - MonotonicMs);
+        HasClock = true;
+    }
 
     public IEnumerable<Row> All(string kind) => _rows.Where(row => row.Kind == kind);
 
@@ -84,7 +85,6 @@ internal sealed class StepStore(TaskLink link, string name)
                 )
                 .ConfigureAwait(false);
             OnReply(reply.NowMs);
-            Format = reply.Journal ?? 1;
             (HasCorrectedInput, CorrectedAt) = (reply.Corrected, reply.CorrectedAt);
             _rows = _rows.AddRange((reply.Steps ?? []).Select(each => each.ToRow()));
             (Round, RetriedAt, after) = (reply.Round, reply.RetriedAt, reply.Next);
@@ -93,7 +93,7 @@ internal sealed class StepStore(TaskLink link, string name)
         {
             await OpenRowsAsync().ConfigureAwait(false);
         }
-        UnorderedJournal.DiscardIncompleteOrder(_rows, IsUnordered);
+        UnorderedJournal.DiscardIncompleteOrder(_rows);
         _rows = _rows.ConvertAll(UnorderedJournal.RestoreMarker);
         return this;
     }
@@ -162,7 +162,7 @@ internal sealed class StepStore(TaskLink link, string name)
             ["place"] = Wire.Optional(row.Label.Place),
             ["ref"] = Wire.Optional(row.Ref),
             ["error"] = row.Error,
-            ["order"] = IsUnordered || row.Order is [] ? null : Json(row.Order),
+            ["order"] = row.Order is [] ? null : Json(row.Order),
             ["value"] =
                 link.IsSealed ? Sealed(row)
                 : row.Value is null ? null

@@ -1,6 +1,5 @@
 using System.Collections.Immutable;
 using System.Diagnostics;
-using System.Runtime.ExceptionServices;
 using System.Text.Json;
 using System.Text.Json.Nodes;
 using System.Text.Json.Serialization.Metadata;
@@ -61,14 +60,13 @@ internal sealed record RunReply(
     long Steps,
     bool Backlog,
     bool Blocked,
-    long? LastStep,
+    long LastStep,
     long NowMs,
     string? Task,
     string? Node,
     bool Duplicate,
     bool SharedKeys,
     string? MailAddress,
-    int? Journal,
     bool? Successor,
     bool DeliveryPaused,
     WireAnswered[]? Answers
@@ -312,14 +310,7 @@ internal sealed class TaskLink(IWorkplace place, Message message)
         {
             var reference = await UploadJsonAsync(json, cancellation).ConfigureAwait(false);
             body["snapshot"] = reference.ToJson();
-            try
-            {
-                await SendUpdateAsync(body, reference, files, cancellation).ConfigureAwait(false);
-            }
-            catch (RequestException refusal) when (refusal.Code == "INVALID_REQUEST")
-            {
-                ExceptionDispatchInfo.Throw(failure); // an older broker accepts an object only for a result
-            }
+            await SendUpdateAsync(body, reference, files, cancellation).ConfigureAwait(false);
         }
     }
 

@@ -47,7 +47,7 @@ internal sealed class Trimming(Run run)
     /// <summary>The rows that no run needs after a snapshot with this floor.</summary>
     public List<Row> ReplacedRows(long floor)
     {
-        if (run.Store.IsUnordered || run.Dispatcher.With(LastKept) is not { } kept)
+        if (run.Dispatcher.With(LastKept) is not { } kept)
         {
             return [];
         }

@@ -103,7 +103,7 @@ internal sealed class SimulatedBroker : IWorkplace
     {
         Client = new(Variables.DefaultUrl, new() { Json = script.Json }); // it never connects
         Client.Connection.StandIn = ReplyAsync;
-        _lease = new(MailAddress, Consumer.DefaultGroup, "1", null, (_, _) => { });
+        _lease = new(MailAddress, Consumer.DefaultGroup, "1", Lease.DefaultLength, (_, _) => { });
         _payload = payload;
         _answers = script.Answers.ToDictionary(
             each => each.Key,
