@@ -77,6 +77,14 @@ async def test_unknown_release_is_a_failed_dial(
     assert earlier.requests == []
 
 
+async def test_foreign_tenant_is_a_refused_login(earlier: EarlierRelease, sdk: Driver) -> None:
+    """C20: this reply shows no release, and an upgrade would not help."""
+    earlier.reply = releases.OF_FOREIGN_TENANT
+    with pytest.raises(DriverError, match="may not use the tenant shop") as caught:
+        await sdk.connect(earlier.url)
+    assert (caught.value.code, earlier.requests) == ("FORBIDDEN", [])
+
+
 async def test_reconnect_waits_for_a_newer_broker(earlier: EarlierRelease, sdk: Driver) -> None:
     """C20: after a rollback, calls wait as during an outage, and the health has the cause."""
     client = await sdk.connect(earlier.url, reconnect_delay_s=0.02)

@@ -18,6 +18,10 @@ OF_0_11 = {
 }
 OF_0_10 = {"error": "", "tasks": []}
 OF_0_10_WITHOUT_GRANT = {"error": "forbidden: anna may not manage $mailboxes", "code": "FORBIDDEN"}
+OF_FOREIGN_TENANT = {  # in each release
+    "error": "forbidden: anna may not use the tenant shop; see MQ9_TENANT",
+    "code": "FORBIDDEN",
+}
 OF_0_6 = {"error": "unknown command: TASK.FIND", "code": "UNKNOWN_COMMAND"}
 OF_MIXED_CLUSTER = {
     "error": "unavailable: answerable needs the newest release on all brokers",

@@ -13,7 +13,7 @@ import msgspec
 
 from mq9.client.data.wire import NO_RESPONDERS
 from mq9.client.transport.servers import Server
-from mq9.errors import error
+from mq9.errors import error, from_reply
 from mq9.nats.replies import STATUS, Delivery, read_headers
 
 PROBE_SUBJECT: Final = b"$mq9.AI.TASK.FIND"
@@ -32,7 +32,11 @@ def needs_probe(info: Mapping[str, Any]) -> bool:
 
 
 def check_probe_reply(reply: Delivery, server: Server) -> None:
-    """Raise BROKER_TOO_OLD, or ConnectionError if the reply does not show the broker's release."""
+    """Raise BROKER_TOO_OLD if the reply shows such a broker.
+
+    If it shows no release, raise FORBIDDEN for a tenant that the user may not use, and otherwise
+    ConnectionError.
+    """
     if not reply.payload and read_headers(reply.header).get(STATUS) == NO_RESPONDERS:
         return  # This is a NATS server without mq9. Each command fails with its own error.
     try:
@@ -42,6 +46,8 @@ def check_probe_reply(reply: Delivery, server: Server) -> None:
     knows_field = "answerable" in answer.error
     if answer.code == "INVALID_REQUEST" and knows_field:
         return
+    if answer.code == "FORBIDDEN" and "may not use the tenant" in answer.error:
+        raise from_reply("FORBIDDEN", answer.error)  # Each release answers all requests so.
     # With the field in its text, UNAVAILABLE says that another broker of the cluster is older.
     is_busy = answer.code == "UNAVAILABLE" and not knows_field
     if is_busy or answer.retry_after_ms is not None:
