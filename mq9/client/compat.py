@@ -6,7 +6,7 @@ newest message.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Self, TypedDict, Unpack
 
 from mq9.client.agents.workers import log_failure
@@ -48,20 +48,6 @@ class PublishedConsumeOptions(PublishedStart, total=False):
     max_wait_ms: int
 
 
-class HandlerOptions(PublishedConsumeOptions, total=False):
-    """All options of a consumer with a handler.
-
-    The mailbox decides how long a message waits for its next attempt.
-    """
-
-    group_name: str | None
-    auto_ack: bool
-    error_handler: ErrorHandler | None
-    concurrency: int
-    ack_wait_ms: int | None
-    retry_delay_s: float
-
-
 class Reader:
     """A consumer without a group: every reader gets all messages, and nothing is acknowledged."""
 
@@ -87,60 +73,6 @@ class Reader:
         self._task.cancel()
         await asyncio.wait([self._task])
         self.is_running = False
-
-
-class HandlerConsumer:
-    """Calls a handler for each message in the background, after `await` or in `async with`."""
-
-    def __init__(
-        self, client: Client, mail_address: str, handler: Handler, options: HandlerOptions
-    ) -> None:
-        check_options(options, HandlerOptions)
-        self._client = client
-        self._mail_address = mail_address
-        self._handler = handler
-        self._options = options
-        self._running: Consumer | Reader | None = None
-
-    def __await__(self) -> Generator[Any, None, Consumer | Reader]:
-        return self.__aenter__().__await__()
-
-    async def __aenter__(self) -> Consumer | Reader:
-        # Only these options pass, because the consumer chooses better values for all others.
-        names = {"deliver", "from_time", "from_id", "force_deliver", "tags"}
-        start: Any = {"deliver": "latest"} | {
-            name: value for name, value in self._options.items() if name in names
-        }
-        group_name, ack_wait_ms = self._options.get("group_name"), self._options.get("ack_wait_ms")
-        if not group_name:
-            self._running = Reader(self._client, self._mail_address, self._handle, start)
-            return self._running
-        if ack_wait_ms is not None:
-            start["ack_wait_s"] = ack_wait_ms / 1000
-        consumer = self._client.work(
-            self._mail_address,
-            self._handle,
-            concurrency=self._options.get("concurrency", 1),
-            group_name=group_name,
-            auto_ack=self._options.get("auto_ack", True),
-            **start,
-        )
-        consumer.start()
-        self._running = consumer
-        return consumer
-
-    async def __aexit__(self, *_: object) -> None:
-        if self._running is not None:
-            await self._running.stop()
-
-    async def _handle(self, message: Message) -> None:
-        try:
-            await self._handler(message)
-        except Exception as failure:  # The program's error handler sees it first.
-            error_handler = self._options.get("error_handler")
-            if error_handler is not None:
-                await error_handler(message, failure)
-            raise
 
 
 class Mq9Client:
@@ -226,13 +158,25 @@ class Mq9Client:
     ) -> Consumer | Reader:
         """Call `handler` for each message in the background, until `stop` of the result."""
         check_options(start, PublishedConsumeOptions)
-        options: Any = {
-            "group_name": group_name,
-            "auto_ack": auto_ack,
-            "error_handler": error_handler,
-            **start,
-        }
-        return await HandlerConsumer(self._client, mail_address, handler, options)
+
+        async def handle(message: Message) -> None:
+            try:
+                await handler(message)
+            except Exception as failure:  # The program's error handler sees it first.
+                if error_handler is not None:
+                    await error_handler(message, failure)
+                raise
+
+        options: Any = {"deliver": "latest", **start}
+        for name in ("num_msgs", "max_wait_ms"):  # The consumer chooses better values.
+            options.pop(name, None)
+        if not group_name:
+            return Reader(self._client, mail_address, handle, options)
+        consumer = self._client.work(
+            mail_address, handle, concurrency=1, group_name=group_name, auto_ack=auto_ack, **options
+        )
+        consumer.start()
+        return consumer
 
     async def agent_discover(
         self,

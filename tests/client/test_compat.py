@@ -118,3 +118,16 @@ async def test_published_client_has_the_options_of_the_client(
         (message,) = await client.fetch(box, deliver="earliest", tags=["t"])
         assert (message.msg_id, message.headers) == (first, {"a": "b"})
         assert (await client.mailbox_info(box)).messages == 1
+
+
+@pytest.mark.anyio
+async def test_consumer_without_a_group_reads_in_the_background(
+    shared_server: ServerProcess,
+) -> None:
+    handled: asyncio.Queue[Message] = asyncio.Queue()
+    async with Mq9Client(shared_server.url) as client:
+        box = await client.mailbox_create(ttl=60)
+        reader = await client.consume(box, handled.put, deliver="earliest", max_wait_ms=1000)
+        await client.send(box, "hello")
+        assert (await handled.get()).text == "hello"
+        await reader.stop()

@@ -12,8 +12,9 @@ from broker_node.commands.windows import END
 from mq9.client.consumers.window import BEYOND_WORKERS, Window
 from mq9.nats import encoder
 from mq9.nats.frames import Publish
+from mq9.nats.replies import header_block
 from tests.client.proxy import Proxy
-from tests.client.server import MESSAGE, ScriptedServer
+from tests.client.server import ScriptedServer
 from tests.support.server import ServerProcess
 
 pytestmark = pytest.mark.anyio
@@ -107,7 +108,16 @@ class EndingBroker(ScriptedServer):
             return
         self.windows += 1
         if self.windows == 2:
-            writer.write(encoder.msg(frame.reply, b"1", b"", MESSAGE))
+            header = header_block(
+                {
+                    "mq9-msg-id": "1",
+                    "mq9-priority": "normal",
+                    "mq9-fence": "1",
+                    "mq9-create-time": "1",
+                    "mq9-deliveries": "1",
+                }
+            )
+            writer.write(encoder.hmsg(frame.reply, b"1", b"ack", header, b"a"))
         else:
             writer.write(encoder.hmsg(frame.reply, b"1", b"", END, b""))
 
