@@ -43,7 +43,7 @@ SAMPLES["has_unknown"] = {"topic": "1"}
 
 # Calls that belong to `admit`, and the other files that may contain them.
 CALLS: Final[dict[str, dict[str, str]]] = {
-    "NewMessage|tagged|with_tags|quarantine_header": {},
+    "NewMessage|tagged|with_tags|quarantine_header": {"policy/marks.py": "it defines them"},
     "cleaned": {"mailbox/tasks/events.py": "removes the context from an input that `admit` passed"},
     "parse_send_headers": {
         "commands/request.py": "the idempotency id of any request",

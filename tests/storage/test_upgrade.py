@@ -35,7 +35,7 @@ def newer_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     shutil.copytree(
         ROOT / "broker_node", root / "broker_node", ignore=shutil.ignore_patterns("__pycache__")
     )
-    for name in ("mq9", "tests"):
+    for name in ("mq9", "meta_service", "tests"):
         (root / name).symlink_to(ROOT / name)
     source = root / "broker_node/storage/interface.py"
     head, end, tail = source.read_text().partition("\n\n\nTABLE_COUNT")

@@ -69,6 +69,7 @@ JOBS_OF_OTHER_TESTS: Final = {
 UNCOUNTED_JOBS: Final = {
     "access/": "each timer concerns one key server, or one question to a model",
     "base/": "the schedulers themselves",
+    "cli/": "commands of operators, in processes of their own",
     "clients/": "each timer and task concerns one connection",
     "cluster/": "link_backlog.py has a budget, and copies are made in steps of COPY_ROWS",
     "commands/handlers/msg_send.py": "it flushes one connection",
