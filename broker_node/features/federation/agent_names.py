@@ -90,7 +90,7 @@ class AgentNames:
             address = text_in(await ask(peer, request.account.name, call), "mail_address")
             check_name(address.encode())
         except RequestError as refusal:
-            # An older peer resolves no names, so the name counts as the address.
+            # A peer at a low feature level resolves no names, so the name counts as the address.
             address = name if "older_peer" in refusal.fields else ""
         self._known.pop(full_name, None)
         if address:

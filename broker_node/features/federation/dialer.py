@@ -238,13 +238,15 @@ class Dialer:
             raise _Refusal("this broker stops")
         if hello.error or hello.name != self._peer.name:
             raise _Refusal(hello.error or f"this is the cluster {hello.name}")
+        if problem := hello.release_problem():
+            raise _Refusal(problem)
         assert connection.writer is not None
         method = "certificate" if connection.writer.get_extra_info("ssl_object") else "address"
         # A socket that has just closed has no peer.
         peername = connection.writer.get_extra_info("peername")
         address = peername[0] if peername else "0.0.0.0"  # noqa: S104  # Nothing listens on it.
         connection.link = self._federation.open_link(
-            connection, Actor(hello.name, method, address), hello.release, has_parts=hello.parts
+            connection, Actor(hello.name, method, address), hello.release
         )
 
 

@@ -228,11 +228,9 @@ class Federation:
 
     def hello(self, peer: str) -> Hello:
         """Return the hello that this cluster sends to a peer."""
-        return Hello(self.names.own.decode(), peer, __version__, parts=True)
+        return Hello(self.names.own.decode(), peer, __version__)
 
-    def open_link(
-        self, pipe: Pipe, actor: Actor, release: str, *, has_parts: bool
-    ) -> FederationLink:
+    def open_link(self, pipe: Pipe, actor: Actor, release: str) -> FederationLink:
         """Return a new link to the peer that `actor` names, after both sides have said hello."""
         peer = self.peers[actor.name]
         visitor = Visitor(self._broker, self.names, actor, self._ship)
@@ -245,9 +243,7 @@ class Federation:
                 peer.report(f"the link has closed: {reason}")
             visitor.close()
 
-        link = FederationLink(
-            pipe, self._broker.clock, visitor.on_call, on_closed, has_parts=has_parts
-        )
+        link = FederationLink(pipe, self._broker.clock, visitor.on_call, on_closed)
         self._visitors[link] = visitor
         self._status = []
         peer.add_link(link, one_line(release))
@@ -265,7 +261,7 @@ class Federation:
         client = request.client
         pipe = _AcceptedPipe(client, request.reply_to, partial(self._accepted.pop, client.id, None))
         actor = client.actor._replace(name=hello.name)
-        link = self.open_link(pipe, actor, hello.release, has_parts=hello.parts)
+        link = self.open_link(pipe, actor, hello.release)
         self._accepted[client.id] = _AcceptedLink(hello.name, link)
 
     def _check_hello(self, request: Request, hello: Hello) -> None:
@@ -291,6 +287,9 @@ class Federation:
             )
         if user not in self.peers:
             raise error("FORBIDDEN", reason=f"the cluster {own} does not have {user} in --peers")
+        if problem := hello.release_problem():
+            self.peers[user].report(problem)
+            raise error("INVALID_REQUEST", reason=problem)
         if not request.reply_to or client.id in self._accepted:
             raise error(
                 "INVALID_REQUEST", reason="a connection has one link, and needs a reply subject"

@@ -84,12 +84,9 @@ class FrameWriter:
         window: SendWindow,
         write: Callable[[bytes], None],
         on_call_written: Callable[[int], None],
-        *,
-        may_divide: bool,
     ) -> None:
         """`on_call_written` gets the id of each call whose last byte is written."""
         self.queued_bytes = 0
-        self.may_divide = may_divide
         self._window = window
         self._write = write
         self._on_call_written = on_call_written
@@ -104,7 +101,7 @@ class FrameWriter:
         whole_bytes_max = (
             self._window.whole_bytes_max if self._window.has_capacity else PART_BYTES_MIN
         )
-        is_divided = self.may_divide and len(frame.body) > whole_bytes_max
+        is_divided = len(frame.body) > whole_bytes_max
         data = msgspec.msgpack.encode(msgspec.structs.replace(frame, id=0) if is_divided else frame)
         outgoing = _Outgoing(data, [frame.id], isinstance(frame, Answer), is_divided)
         may_skip_queue = not is_bulk and len(frame.body) <= PART_BYTES_MIN

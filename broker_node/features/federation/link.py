@@ -37,7 +37,7 @@ from mq9.errors import Mq9Error, error
 _CLOCK_MS: Final = struct.Struct(">q")  # the answer to a probe
 # A mailbox sends nothing while it waits for a receipt, so a batch must last several round trips.
 _WINDOWS_PER_BATCH: Final = 8
-_WINDOWS_PER_WHOLE_BATCH: Final = 2  # Without parts, calls must wait for a whole batch.
+_WINDOWS_PER_FIRST_BATCH: Final = 2  # The speed of the link is not known yet.
 _WINDOWS_OF_ALL_BATCHES: Final = 32  # If the link breaks, all of them are sent again.
 
 
@@ -53,14 +53,14 @@ class BatchSizes(NamedTuple):
     all_bytes: int = PARCELS_BYTES_MAX  # of the batches without a receipt
 
     @classmethod
-    def of(cls, window_bytes: int, *, has_parts: bool) -> BatchSizes:
+    def of(cls, window_bytes: int, windows_per_batch: int = _WINDOWS_PER_BATCH) -> BatchSizes:
         """Return the sizes for a window."""
-        one_bytes = window_bytes * (_WINDOWS_PER_BATCH if has_parts else _WINDOWS_PER_WHOLE_BATCH)
+        one_bytes = window_bytes * windows_per_batch
         all_bytes = _WINDOWS_OF_ALL_BATCHES * window_bytes
         return cls(min(one_bytes, PARCEL_BYTES), min(all_bytes, PARCELS_BYTES_MAX))
 
 
-FIRST_BATCH_SIZES: Final = BatchSizes.of(FIRST_WINDOW_BYTES, has_parts=False)
+FIRST_BATCH_SIZES: Final = BatchSizes.of(FIRST_WINDOW_BYTES, _WINDOWS_PER_FIRST_BATCH)
 
 
 class Pipe(Protocol):
@@ -94,10 +94,7 @@ class FederationLink:
         clock: Clock,
         on_call: Callable[[Call, Answered], None],
         on_closed: Callable[[str], None],
-        *,
-        has_parts: bool,
     ) -> None:
-        """`has_parts` says whether the peer can read frames in parts."""
         self.is_closed = False
         self.heard_s = clock.monotonic_s()  # when the last bytes arrived
         self._pipe = pipe
@@ -105,9 +102,7 @@ class FederationLink:
         self._on_call = on_call
         self._on_closed = on_closed
         self._window = SendWindow(clock)
-        self._output = FrameWriter(
-            self._window, self._write, self._restart_deadline, may_divide=has_parts
-        )
+        self._output = FrameWriter(self._window, self._write, self._restart_deadline)
         self._input = FrameReader(self._restart_deadline)
         self._last_id = 0
         self._waiting: dict[int, Answered] = {}  # own calls, by id
@@ -121,7 +116,7 @@ class FederationLink:
 
     @property
     def batch_sizes(self) -> BatchSizes:
-        return BatchSizes.of(self._window.size_bytes, has_parts=self._output.may_divide)
+        return BatchSizes.of(self._window.size_bytes)
 
     def call(self, call: Call, done: Answered, *, is_bulk: bool = False) -> None:
         """Send a call; the link chooses its id. Other calls overtake bulk.

@@ -116,7 +116,7 @@ class SendWindow:
         self._probed = self._written
 
     def on_probe_answered(self, peer_clock_s: float | None) -> None:
-        """Adapt the window to the round trip of the oldest probe. Older peers send no clock."""
+        """Adapt the window to the round trip of the oldest probe. None: its answer has no clock."""
         if not self._probes:
             return
         probe = self._probes.popleft()

@@ -3,6 +3,7 @@
 Clusters have different releases: append fields with defaults, never reorder or remove.
 """
 
+import re
 from collections.abc import Callable
 from typing import Annotated, Final
 
@@ -19,6 +20,9 @@ DATA: Final = b"$mq9.AI.PEER.DATA"
 STORE: Final = "STORE"
 NO_ID: Final = 0  # the id of a new call, which `FederationLink.call` replaces
 
+# An earlier release would silently ignore fields of calls, such as who may answer a question.
+_OLDEST_RELEASE: Final = (0, 11)
+_RELEASE: Final = re.compile(r"(\d+)\.(\d+)", re.ASCII)
 _TEXT_CHARS_MAX: Final = 300  # of an error from a peer
 
 Answered = Callable[[Mq9Error | None, bytes], None]  # gets an error, or the body of the answer
@@ -34,7 +38,18 @@ class Hello(msgspec.Struct, frozen=True):
     release: Annotated[str, msgspec.Meta(max_length=64)] = ""
     error: str = ""
     code: str = ""
-    parts: bool = False  # whether it can read frames in parts (frames.py)
+    parts: bool = True  # Without it, release 0.11 sends no frames in parts (frames.py).
+
+    def release_problem(self) -> str:
+        """Return why the release of the sender is too old for a link, or an empty text."""
+        numbers = _RELEASE.match(self.release)
+        if numbers and (int(numbers[1]), int(numbers[2])) >= _OLDEST_RELEASE:
+            return ""
+        return (
+            f"the cluster {one_line(self.name)} runs release {one_line(self.release) or '?'}, "
+            f"and a link needs {'.'.join(map(str, _OLDEST_RELEASE))} or later: "
+            "messages wait until it is upgraded"
+        )
 
 
 class Call(msgspec.Struct, array_like=True, frozen=True, tag=1):

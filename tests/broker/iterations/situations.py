@@ -537,7 +537,7 @@ def messages_from_a_peer(scene: Scene) -> None:
     many = scene.sizes.tasks
     scene.get("MAILBOX.CREATE", {"name": "box"})
     peer = scene.connect(PEER_KEY)
-    scene.ask_all([request("PEER.HELLO", {"name": "us", "to": "eu"})], peer)
+    scene.ask_all([request("PEER.HELLO", {"name": "us", "to": "eu", "release": "1.0"})], peer)
     with closing(FederatedSite("us", "eu")) as site:
         end = End(site.federation(), "eu", has_parts=False)
         site.operator.send_run("box@eu", [(b"", PAYLOAD)] * many)

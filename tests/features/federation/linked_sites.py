@@ -114,10 +114,10 @@ def copy_of(store: Store) -> MemoryStore:
 class End:
     """One end of a wire: the `Pipe` of its link."""
 
-    def __init__(self, federation: Federation, peer: str, *, has_parts: bool = True) -> None:
+    def __init__(self, federation: Federation, peer: str) -> None:
         self.chunks: deque[bytes] = deque()  # on their way to the other end
         self.link: FederationLink = federation.open_link(
-            self, Actor(peer, "key", "192.0.2.7"), "test", has_parts=has_parts
+            self, Actor(peer, "key", "192.0.2.7"), "test"
         )
 
     def write(self, chunk: bytes) -> None:
@@ -138,13 +138,11 @@ class Wire:
         first: FederatedSite,
         second: FederatedSite,
         brokers: tuple[int, int] = (0, 0),
-        *,
-        has_parts: bool = True,
     ) -> None:
         self.sites = first, second
         self.ends = (
-            End(first.federation(brokers[0]), second.name, has_parts=has_parts),
-            End(second.federation(brokers[1]), first.name, has_parts=has_parts),
+            End(first.federation(brokers[0]), second.name),
+            End(second.federation(brokers[1]), first.name),
         )
 
     def move(self, side: int) -> None:

@@ -1,11 +1,9 @@
-"""Framework agents, the command line and an earlier release, across a link of real servers."""
+"""Framework agents and the command line, across a link of real servers."""
 
 import asyncio
 import json
 import subprocess
 import sys
-from collections.abc import Awaitable
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,10 +11,8 @@ import pytest
 import mq9
 from sdk.conformance.sealed import PLANNER, TRANSLATOR
 from sdk.conformance.ways import new_mailbox, sites
-from tests.conftest import MakeServer
-from tests.features.federation.linked_servers import TOKEN, eu_settings, status_when, us_settings
-from tests.support.releases import BY_NAME, packages_of, running_in
-from tests.support.server import COMMAND, ServerProcess
+from tests.features.federation.linked_servers import TOKEN
+from tests.support.server import ServerProcess
 
 __all__ = ["sites"]
 
@@ -80,36 +76,3 @@ async def test_agent_tool_and_task_show(sites: Sites) -> None:
     command = [sys.executable, "-m", "mq9.cli", *words]
     shown = json.loads(await asyncio.to_thread(subprocess.check_output, command))
     assert (shown["input"], len(shown["tree"]), bool(shown["steps"])) == ("hello", 2, True)
-
-
-async def delegate(address: str, task: mq9.RunningTask) -> Any:
-    return await task.call(address, "work", name="work")
-
-
-async def test_older_peer_refuses_before_any_work(start_server: MakeServer, tmp_path: Path) -> None:
-    for name in ("previous", "older"):
-        (tmp_path / name).mkdir()
-    command = [*running_in(packages_of(BY_NAME["0.8"], tmp_path / "previous")), *COMMAND]
-    eu = ServerProcess(tmp_path / "older", command=command, **eu_settings(tmp_path)).start()
-    try:
-        async with connect(start_server(**us_settings(eu.url))) as here, connect(eu) as there:
-            await status_when(here, lambda status: status["connected"])
-            planner, box = await new_mailbox(here), await new_mailbox(there)
-            task = await here.submit(f"{box}@eu", "plain")
-            async with here.work(planner, delegate):
-                for call in (
-                    (await here.submit(planner, f"{box}@eu")).result(),
-                    task.signal("go"),
-                    here.submit(f"{box}@eu", {"scan": mq9.File(b"x")}),
-                    here.submit(f"{box}@eu", "turn", session=planner, context=1024),
-                    here.submit_many(f"{box}@eu", ["member"]),
-                ):
-                    await check_needs_newer_release(call)
-            assert [each.text for each in await there.query(box)] == ["plain"]
-    finally:
-        eu.stop()
-
-
-async def check_needs_newer_release(call: Awaitable[object]) -> None:
-    with pytest.raises((mq9.Mq9Error, mq9.TaskFailed), match="newer release"):
-        await call

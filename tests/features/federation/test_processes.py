@@ -35,6 +35,7 @@ from tests.features.federation.linked_servers import (
 from tests.meta.cluster import until
 from tests.support.certificates import Authority
 from tests.support.ports import free_ports
+from tests.support.raw import RawClient
 from tests.support.releases import BY_NAME, packages_of, running_in
 from tests.support.server import COMMAND, ServerProcess
 
@@ -195,8 +196,9 @@ async def test_status_names_each_mistake(
                 return all(case[2] in problems[name] for name, case in cases.items())
 
             await until("all mistakes", are_named, PATIENCE_S)
-            async with mq9.connect(older.url) as before:
-                await before.mailbox_create("orders.in")
+            with RawClient("127.0.0.1", older.port) as before:  # `mq9.connect` refuses it.
+                before.connect()
+                assert not before.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "orders.in"})["error"]
             older.command = COMMAND
             older.restart(**eu_settings(tmp_path) | {"cluster_name": "older", "port": older.port})
             async with mq9.connect(older.url, token=TOKEN) as upgraded:

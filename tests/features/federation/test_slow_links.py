@@ -52,7 +52,6 @@ class Case(NamedTuple):
     links: int = 1
     boxes: int = 8
     delay_s: float = 0.04
-    has_parts: bool = True
 
 
 @pytest.mark.parametrize(
@@ -61,7 +60,6 @@ class Case(NamedTuple):
         pytest.param(False, Case(boxes=1), id="one mailbox"),
         pytest.param(False, Case(speed=250_000), id="2 Mbit"),
         pytest.param(False, Case(delay_s=0.32), id="satellite"),
-        pytest.param(False, Case(has_parts=False), id="older peer"),
         pytest.param(True, Case(), id="broker without a link"),
         pytest.param(True, Case(links=2), id="shared network"),
     ],
@@ -72,7 +70,7 @@ def test_backlog_fills_the_link_and_tasks_pass(
 ) -> None:
     speed = case.speed
     fill(us, eu, 40 * speed, case.boxes)
-    wires = [Wire(us, eu, (index, index), has_parts=case.has_parts) for index in range(case.links)]
+    wires = [Wire(us, eu, (index, index)) for index in range(case.links)]
     network = SlowNetwork(*wires, bytes_per_s=speed, delay_s=case.delay_s)
     network.run(2)
     assert max(submit_s(network, us) for _ in range(15)) < 2
@@ -93,12 +91,9 @@ def test_backlogs_in_both_directions(us: FederatedSite, eu: FederatedSite) -> No
 
 
 @single
-@pytest.mark.parametrize("has_parts", [True, False])
-def test_message_may_take_longer_than_the_deadline(
-    us: FederatedSite, eu: FederatedSite, has_parts: bool
-) -> None:
+def test_message_may_take_longer_than_the_deadline(us: FederatedSite, eu: FederatedSite) -> None:
     us.operator.send("orders.in@eu", bytes(900_000))
-    network = SlowNetwork(Wire(us, eu, has_parts=has_parts), bytes_per_s=7000)
+    network = SlowNetwork(Wire(us, eu), bytes_per_s=7000)
     assert network.seconds_until(lambda: us.status().sent) > PEER_CALL_S_MAX
     assert (received(eu), network.carried_bytes[0] // 100_000) == (1, 9)
 
@@ -161,9 +156,7 @@ class EchoPeer:
         wire = Wire(us, eu)
         end = wire.ends[1]
         end.link.close("replaced")
-        self._link = end.link = FederationLink(
-            end, eu.clock, self._on_call, lambda _: None, has_parts=True
-        )
+        self._link = end.link = FederationLink(end, eu.clock, self._on_call, lambda _: None)
         self.network = SlowNetwork(wire, bytes_per_s=7000)
         self._tick()
 
