@@ -213,7 +213,6 @@ func (s *ackSender) acknowledge(ctx context.Context, lease *lease, messages []*M
 	for index, message := range messages {
 		ids[index] = message.MsgID
 	}
-	// The mode must be `single`, also for one message of a broker without fencing tokens.
 	err := s.consumer.client.sendAck(
 		ctx,
 		lease.mailAddress,

@@ -7,8 +7,6 @@ import (
 	"os"
 	"path/filepath"
 	"reflect"
-	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 )
@@ -48,14 +46,13 @@ type Agent struct {
 	lastReport map[string]any
 	closing    *event
 
-	leaseID       string // of the lease to which the broker has attached it; empty with an older broker
+	leaseID       string // of the lease to which the broker has attached it, or empty
 	reportsSent   atomic.Int64
 	isReportDue   atomic.Bool // the broker may lack its latest report
 	isReporting   atomic.Bool // a heartbeat has started a REPORT
 	isUnavailable atomic.Bool // its latest report says that its last worker has failed
 
 	registering sync.Mutex // no REGISTER may follow the UNREGISTER
-	isTracked   bool       // an older broker knows no instances
 	release     func()     // ends this instance in ownAgents
 	hasWarned   bool
 	replaces    string
@@ -160,7 +157,6 @@ func (a *Agent) register(ctx context.Context) error {
 		}
 		return err
 	}
-	a.isTracked = reply.Instances != nil
 	a.onDeclared(reply)
 	a.warnOf(reply.OtherPrograms)
 	return nil
@@ -180,20 +176,6 @@ func (a *Agent) withIdentity(given fields) fields {
 	body := maps.Clone(given)
 	body["name"], body["mailbox"], body["instance"] = a.Name, a.complete, a.card["instance"]
 	return body
-}
-
-// isOnlyInstance reports whether no other instance has registered. An older broker would unregister it too.
-func (a *Agent) isOnlyInstance(ctx context.Context) (bool, error) {
-	pattern := a.Name
-	if strings.HasSuffix(pattern, "*") { // a star at the end stands for any text
-		pattern += "*"
-	}
-	var reply Agents
-	err := a.client.call(ctx, 0, "", fields{"name": pattern}, &reply, "AGENT.DISCOVER")
-	isFirstAndOwn := func(agent map[string]any) bool {
-		return agent["revision"] == 1.0 && reflect.DeepEqual(agent["instance"], a.card["instance"])
-	}
-	return slices.ContainsFunc(reply.Agents, isFirstAndOwn), err
 }
 
 // warnOf logs a warning if another program runs the agent. Copies of one program share an agent on purpose. Two different ones
@@ -266,10 +248,5 @@ func (a *Agent) unregister(ctx context.Context) error {
 	a.registering.Lock()
 	defer a.registering.Unlock()
 	defer a.release()
-	if !a.isTracked {
-		if isOnly, err := a.isOnlyInstance(ctx); !isOnly {
-			return err
-		}
-	}
 	return a.client.call(ctx, 0, "", a.withIdentity(fields{}), &struct{}{}, "AGENT.UNREGISTER")
 }

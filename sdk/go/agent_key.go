@@ -1,10 +1,8 @@
 package mq9
 
 import (
-	"bytes"
 	"crypto/rand"
 	"encoding/base64"
-	"encoding/binary"
 	"errors"
 	"io/fs"
 	"log/slog"
@@ -13,8 +11,10 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"unicode/utf16"
 	"unicode/utf8"
+
+	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
 )
 
 // The agent key: programs with the same key run the same agents, and nobody else reads their mail.
@@ -102,7 +102,7 @@ func readKey(file string) (string, error) {
 		return "", invalidRequest("cannot read %s: %v", file, err)
 	}
 	text := decodeText(data)
-	if !utf8.ValidString(text) || strings.Contains(text, "\x00") {
+	if strings.ContainsRune(text, utf8.RuneError) || strings.Contains(text, "\x00") {
 		return "", invalidRequest("cannot read %s: save the file as UTF-8", file)
 	}
 	return strings.TrimSpace(text), nil
@@ -110,18 +110,9 @@ func readKey(file string) (string, error) {
 
 // decodeText returns the text of a file without its byte-order mark. Editors also write UTF-16.
 func decodeText(data []byte) string {
-	order := binary.ByteOrder(binary.LittleEndian)
-	switch {
-	case bytes.HasPrefix(data, []byte{0xfe, 0xff}):
-		order = binary.BigEndian
-	case !bytes.HasPrefix(data, []byte{0xff, 0xfe}):
-		return strings.TrimPrefix(string(data), "\ufeff")
-	}
-	var units []uint16
-	for data = data[2:]; len(data) >= 2; data = data[2:] {
-		units = append(units, order.Uint16(data))
-	}
-	return string(utf16.Decode(units))
+	// Invalid UTF-16 becomes U+FFFD, and never an error.
+	text, _, _ := transform.Bytes(unicode.BOMOverride(transform.Nop), data)
+	return string(text)
 }
 
 // createKey creates the file with a random key, unless another program is faster.

@@ -3,12 +3,9 @@ package mq9
 // Who has answered a question, and who may. docs/design/approvals.md has the reasons.
 
 import (
-	"context"
 	"encoding/json"
 	"slices"
-	"strings"
 	"time"
-	"unicode"
 )
 
 const (
@@ -27,7 +24,7 @@ func Approvers(names ...string) *ApproverList { return &ApproverList{slices.Clon
 type Answered struct {
 	// User is the authenticated user, or "".
 	User string
-	// Time is zero if an older broker or worker has left no record.
+	// Time is zero for an answer that was stored without a record.
 	Time time.Time
 	// OnBehalfOf is the person for whom User claims to have answered, or "".
 	OnBehalfOf string
@@ -89,21 +86,17 @@ func (t *RunningTask) onAnswered(name string, record Answered) {
 	t.lastAnswers[""], t.lastAnswers[name] = record, record
 }
 
-// answersProbe is the reply to a TASK.GET that asks whether all brokers keep records of answers.
-type answersProbe struct {
-	Answers json.RawMessage `json:"answers"`
-}
-
-func answersProbeBody() fields { return fields{"limit": 0, "answers": true} }
-
 // releaseUnlessEnforced reports whether the worker must give the task back instead of asking. An
 // older broker would ignore the approvers, and let anybody answer.
 func (r *taskRun) releaseUnlessEnforced(asking *branchWait) (isReleased bool, err error) {
 	if asking == nil || !asking.question.hasApprovers {
 		return false, nil
 	}
-	var reply answersProbe
-	err = r.task.read(r.task.ctx, "TASK.GET", r.task.name(), answersProbeBody(), &reply)
+	var reply struct {
+		Answers json.RawMessage `json:"answers"` // only if all brokers keep records of answers
+	}
+	probe := fields{"limit": 0, "answers": true}
+	err = r.task.read(r.task.ctx, "TASK.GET", r.task.name(), probe, &reply)
 	if err != nil || reply.Answers != nil {
 		return false, err
 	}
@@ -122,20 +115,4 @@ type AnswerOptions struct {
 	// OnBehalfOf is the person for whom this program answers. The broker stores it as a claim of
 	// this user, and it grants nothing.
 	OnBehalfOf string
-}
-
-// checkClaim returns an error if the broker would lose the name of the person.
-func (t *Task) checkClaim(ctx context.Context, person string) error {
-	if person == "" {
-		return nil
-	}
-	if strings.ContainsFunc(person, unicode.IsControl) {
-		return invalidRequest("OnBehalfOf cannot contain control characters")
-	}
-	var reply answersProbe
-	err := t.command(ctx, "", answersProbeBody(), &reply, "TASK.GET")
-	if err != nil || reply.Answers != nil {
-		return err
-	}
-	return needsNewestRelease("answers on behalf of a person")
 }

@@ -35,9 +35,7 @@ func (t *RunningTask) OnAbort(
 	if err != nil {
 		return err
 	}
-	if editionHas(keyWaits) {
-		t.needsRecipients.Store(true)
-	}
+	t.needsRecipients.Store(true)
 	call := plan.newCall(ctx, run, kindCleanup)
 	call.Placed, call.isBlind = true, false // it has no value that could reach another branch
 	call.prepare = func(rowValue) error {

@@ -45,9 +45,6 @@ func Connect(servers string, options ConnectOptions) (*Client, error) {
 // ConnectContext is like Connect, but gives up when the context ends, or after ConnectTimeout if
 // that is earlier. The context is only for the first connection: the client outlives it.
 func ConnectContext(ctx context.Context, servers string, options ConnectOptions) (*Client, error) {
-	if _, err := currentEdition(); err != nil {
-		return nil, err
-	}
 	servers = orDefault(servers, orDefault(os.Getenv("MQ9_URL"), defaultURL))
 	options.addEnvironment(servers)
 	if options.Tenant != "" {

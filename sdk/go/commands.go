@@ -526,8 +526,7 @@ type sentReply struct {
 	MailAddress string `json:"mail_address"`
 	Quarantined bool   `json:"quarantined"`
 	DelayID     string `json:"delay_id"`
-	Node        string `json:"node"`   // of a subtask
-	Signal      *int64 `json:"signal"` // its number, for SignalOrSubmit
+	Node        string `json:"node"` // of a subtask
 	sealedID    string // the id in the head
 	sentTo      string // the address, also if the program has used a name
 }
@@ -712,10 +711,6 @@ func (c *commands) fetchOnce(
 		}
 		return fetched{messages, length, len(last.Header["mq9-last-msg-id"]) > 0}, err
 	})
-	// An older broker rejects the form of fixed tags.
-	if err != nil && strings.Contains(err.Error(), "got `object` - at `$.tags`") {
-		err = invalidRequest("the broker knows no fixed tags, and must be upgraded")
-	}
 	c.received(result.messages, mailAddress, options.GroupName != "")
 	return result, err
 }
@@ -766,8 +761,8 @@ func (c *commands) received(messages []*Message, mailAddress string, hasGroup bo
 	}
 }
 
-// fetchedMessages returns the messages of a FETCH reply. last is the end marker of a stream, or the single JSON reply of an
-// older broker.
+// fetchedMessages returns the messages of a FETCH reply. last is the end marker of a stream, or a single JSON reply, such
+// as an error.
 func fetchedMessages(last *nats.Msg, parts []*nats.Msg) ([]*Message, error) {
 	if last.Header.Get(statusHeader) != streamEnd {
 		return jsonMessages(last.Data)
@@ -867,7 +862,7 @@ func (c *commands) sendAck(
 	for first := 0; first < len(msgIDs); first += ackIDsMax {
 		batch := msgIDs[first:min(first+ackIDsMax, len(msgIDs))]
 		body["mail_address"] = mailAddress   // the idempotency key depends on it
-		body["msg_id"] = batch[len(batch)-1] // older brokers know no other field
+		body["msg_id"] = batch[len(batch)-1] // the broker's fast path needs it also in a batch
 		if !isCumulative {
 			body["msg_ids"], body["mode"] = batch, "single"
 		}
@@ -1016,12 +1011,6 @@ func (c *commands) AgentDiscover(
 	}
 	var reply Agents
 	err := c.call(ctx, modelWaits*c.timeout, "", body, &reply, "AGENT.DISCOVER")
-	isUnverified := func(agent map[string]any) bool { return agent["verified"] != true }
-	if options.Verified &&
-		slices.ContainsFunc(reply.Agents, isUnverified) { // older brokers ignore the filter
-		reply.Agents = slices.DeleteFunc(reply.Agents, isUnverified)
-		reply.Total = len(reply.Agents)
-	}
 	return &reply, err
 }
 

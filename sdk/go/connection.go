@@ -210,7 +210,7 @@ func openConnection(
 		names[index] = redacted(server)
 	}
 	c.where = strings.Join(names, ", ")
-	if c.dialer, err = newDialer(urls, options, c.onError); err != nil {
+	if c.dialer, err = newDialer(urls, options, inboxPrefix, c.onError); err != nil {
 		return nil, err
 	}
 	first, err := c.dialer.connect(ctx, c.dialer.paths.inOrder()...)
@@ -231,8 +231,9 @@ func openConnection(
 }
 
 func (c *connection) connectError(err error) *Error {
-	if unreadable := (*Error)(nil); errors.As(err, &unreadable) { // see credentials
-		return unreadable
+	// A credential cannot be read, or the broker is too old.
+	if known, isKnown := errors.AsType[*Error](err); isKnown {
+		return known
 	}
 	text := strings.ToLower(err.Error())
 	if strings.Contains(text, "authorization") || strings.Contains(text, "authentication") {

@@ -89,7 +89,6 @@ type Consumer struct {
 	stopFetch   context.CancelFunc
 	starting    sync.Once
 	hasFailed   bool // the last FETCH: its reply may have leased messages to this connection
-	refusedBy   int  // the connection whose broker has no windows
 	onStart     func(*Consumer)
 }
 
@@ -392,7 +391,7 @@ func (c *Consumer) fetch(count int, isFirst bool) (time.Duration, error) {
 	if len(messages) == 0 {
 		c.lock().Lock()
 		defer c.lock().Unlock()
-		if len(c.inflight.leases) > 0 || !c.mayUseWindow() {
+		if len(c.inflight.leases) > 0 {
 			return 0, nil
 		}
 		return result.lease, nil
@@ -416,13 +415,11 @@ func (c *Consumer) fetch(count int, isFirst bool) (time.Duration, error) {
 		),
 	)
 	c.unhandled["release"] = append(c.unhandled["release"], c.inflight.clearSurplus()...)
-	if !isRead || !c.takesUnasked() || !c.mayUseWindow() {
+	if !isRead || !c.takesUnasked() {
 		return 0, nil
 	}
 	return result.lease, nil
 }
-
-func (c *Consumer) mayUseWindow() bool { return c.refusedBy != c.client.connection.generation() }
 
 // takesUnasked reports whether messages may arrive while others are in flight. If not, the consumer has a window only while it
 // is idle. The caller holds the lock.
@@ -464,9 +461,6 @@ func (c *Consumer) useWindow(length time.Duration) {
 		}
 	}
 	err := w.close() // the next FETCH gets the same error, unless it concerns only the window
-	if w.isRefused.Load() {
-		c.refusedBy = w.request.generation
-	}
 	c.lock().Lock()
 	defer c.lock().Unlock()
 	c.window = nil

@@ -30,15 +30,11 @@ func (a *Agent) declarations(ctx context.Context) (map[string]string, error) {
 	return headers, err
 }
 
-// onDeclared warns of each declaration that the reply does not confirm.
+// onDeclared warns if the reply does not confirm the replacement.
 func (a *Agent) onDeclared(reply agentReply) {
 	if a.replaces != "" && !reply.Replaced {
-		text := "mq9: the agent is not replaced: an exclusion prevents it, or the broker is too old"
+		text := "mq9: the agent is not replaced: an exclusion prevents it"
 		a.client.logger.Warn(text, "agent", a.replaces)
-	}
-	if a.isTemporary && !reply.Temporary {
-		text := "mq9: the broker is too old for a temporary agent, and will keep its card"
-		a.client.logger.Warn(text, "agent", a.Name)
 	}
 	a.replaces = "" // A later registration must not undo a rollback.
 }

@@ -34,6 +34,7 @@ type dialer struct {
 	settings    []nats.Option
 	credentials *credentials
 	onError     func(error) // of a link that stays open
+	inboxPrefix string
 	isTLSFirst  bool
 	timeout     time.Duration
 	pause       time.Duration // between two attempts to reconnect to one server
@@ -41,7 +42,12 @@ type dialer struct {
 	tlsFirstAt  sync.Map      // the addresses where this has worked
 }
 
-func newDialer(urls []string, options ConnectOptions, onError func(error)) (*dialer, error) {
+func newDialer(
+	urls []string,
+	options ConnectOptions,
+	inboxPrefix string,
+	onError func(error),
+) (*dialer, error) {
 	known, err := newPaths(urls, options)
 	if err != nil {
 		return nil, err
@@ -57,6 +63,7 @@ func newDialer(urls []string, options ConnectOptions, onError func(error)) (*dia
 		settings:    []nats.Option{nats.Name(name), nats.Timeout(timeout)},
 		credentials: source,
 		onError:     onError,
+		inboxPrefix: inboxPrefix,
 		isTLSFirst:  options.TLSFirst,
 		timeout:     timeout,
 		pause:       orDefault(options.ReconnectDelay, defaultReconnectDelay),
@@ -143,6 +150,20 @@ func (d *dialer) shakeHands(ctx context.Context, s *socket, mayBeginWithTLS bool
 		return errors.New("the server has no TLS")
 	}
 	return nil
+}
+
+// open logs in, and returns the link if its broker is new enough.
+func (d *dialer) open(ctx context.Context, s *socket, login []nats.Option) (*link, error) {
+	opened, err := logIn(s, slices.Concat(d.settings, login), d.onError)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, d.timeout)
+	defer cancel()
+	if err := checkRelease(ctx, opened, d.inboxPrefix); err != nil {
+		return nil, err
+	}
+	return opened, nil
 }
 
 // race is one search for a link.
@@ -264,7 +285,7 @@ func (r *race) logIn(ctx context.Context, s *socket) (err error) {
 		s = again
 	}
 	keep := context.AfterFunc(ctx, s.abort)
-	r.winner, err = logIn(s, slices.Concat(r.dialer.settings, login), r.dialer.onError)
+	r.winner, err = r.dialer.open(ctx, s, login)
 	if !keep() {
 		r.winner, err = nil, errors.New("the server did not answer the login")
 	}

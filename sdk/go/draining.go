@@ -65,8 +65,8 @@ func (r *taskRun) mustHandOver(stepName string) bool {
 	return lacksTime() || r.hasSuccessor() || lacksTime()
 }
 
-// hasSuccessor is true if the broker cannot say, because a hand-over repeats no step.
+// hasSuccessor is true if the broker does not reply, because a hand-over repeats no step.
 func (r *taskRun) hasSuccessor() bool {
 	queue, err := r.task.readQueue()
-	return err != nil || queue.Successor == nil || *queue.Successor
+	return err != nil || queue.Successor
 }

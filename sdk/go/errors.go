@@ -256,24 +256,10 @@ func withCode(err error, code string) *Error {
 	return nil
 }
 
-// needsNewestRelease is the error of a broker whose cluster lacks a feature, which is a plural.
-func needsNewestRelease(feature string) *Error {
-	return unavailable(ErrUnavailable, "%s need the newest release on all brokers", feature)
-}
-
 func unavailable(kind *Kind, format string, values ...any) *Error {
 	return &Error{
 		Kind: kind,
 		Code: "UNAVAILABLE",
 		Text: "unavailable: " + fmt.Sprintf(format, values...),
-	}
-}
-
-// needsUpgrade: an older broker has ignored a part of a request.
-func needsUpgrade(effect string) *Error {
-	return &Error{
-		Kind: ErrRequest,
-		Code: "UNKNOWN_COMMAND",
-		Text: "the broker " + effect + ": it must be upgraded",
 	}
 }

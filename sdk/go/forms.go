@@ -106,7 +106,7 @@ func (r *taskRun) clockMs() int64 {
 
 // synchronizedClockMs is like clockMs, but first asks for the time if no reply has told it.
 func (r *taskRun) synchronizedClockMs() (int64, error) {
-	if r.task.ID != "" && r.task.seal == nil && r.store.format.Load() == 0 {
+	if r.task.ID != "" && r.task.seal == nil && !r.store.hasJournal.Load() {
 		var reply struct {
 			NowMs int64 `json:"now_ms"`
 		}

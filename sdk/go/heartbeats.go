@@ -2,7 +2,6 @@ package mq9
 
 import (
 	"context"
-	"errors"
 	"maps"
 	"slices"
 	"sync"
@@ -32,8 +31,6 @@ type heartbeats struct {
 type agentReply struct {
 	Leased        bool  `json:"leased"`
 	Replaced      bool  `json:"replaced"`
-	Temporary     bool  `json:"temporary"`
-	Instances     *int  `json:"instances"`
 	OtherPrograms []any `json:"other_programs"`
 }
 
@@ -157,9 +154,7 @@ func (h *heartbeats) renew() {
 		Agents *int `json:"agents"` // absent if a shard has not replied
 	}
 	err := h.client.call(ctx, 0, "", fields{"lease": leaseID}, &reply, "AGENT.KEEPALIVE")
-	var failure *Error
-	isOlderBroker := errors.As(err, &failure) && failure.Code == "UNKNOWN_COMMAND"
-	if err != nil && !isOlderBroker {
+	if err != nil {
 		h.client.logger.Warn(
 			"mq9: cannot send a heartbeat; retrying",
 			"agents",
@@ -171,7 +166,7 @@ func (h *heartbeats) renew() {
 	}
 	leased = slices.DeleteFunc(leased, func(agent *Agent) bool { return agent.closing.happened() })
 	isIncomplete := reply.Agents != nil && *reply.Agents < len(leased)
-	if isOlderBroker || isIncomplete {
+	if isIncomplete {
 		h.mu.Lock()
 		defer h.mu.Unlock()
 		for _, agent := range leased {

@@ -30,17 +30,14 @@ type lease struct {
 	outcome string
 }
 
-// newLease returns a lease that has just begun. Older brokers do not say how long it is. Then the keeper renews it at once, with
-// a length that both know.
+// newLease returns a lease that has just begun.
 func newLease(
 	mailAddress, groupName, fence string,
 	length time.Duration,
 	generation int,
 	onLost func(msgID int64, reason error),
 ) *lease {
-	if length <= 0 {
-		length, generation = defaultLease, 0
-	}
+	length = orDefault(length, defaultLease)
 	return &lease{
 		mailAddress: mailAddress,
 		groupName:   groupName,

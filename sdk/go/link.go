@@ -73,6 +73,30 @@ func logIn(s *socket, settings []nats.Option, onError func(error)) (*link, error
 	return l, nil
 }
 
+// request sends one request on a link that is not in use yet.
+func (l *link) request(
+	ctx context.Context,
+	subject, inbox string,
+	payload []byte,
+) (*nats.Msg, error) {
+	replies, err := l.SubscribeSync(inbox)
+	if err != nil {
+		return nil, err
+	}
+	defer replies.Unsubscribe() // it fails only if the link is lost
+	if err := l.PublishRequest(subject, inbox, payload); err != nil {
+		return nil, err
+	}
+	// If the server rejects the subject or the inbox, its error arrives before the PONG.
+	if err := l.FlushWithContext(ctx); err != nil {
+		return nil, err
+	}
+	if err := l.LastError(); err != nil {
+		return nil, err
+	}
+	return replies.NextMsgWithContext(ctx)
+}
+
 // noteRejectedLogin keeps an error after which the server closes the connection.
 func (l *link) noteRejectedLogin(err error) {
 	switch err {

@@ -766,7 +766,7 @@ func (m *machine) fail(causes, named []*runCall, defers bool) (again []*runCall)
 	}
 	void := unhandledFailures(m.errors, m.calls, callSet(causes), defers)
 	if defers {
-		void = append(void, deferredFailures(m.errors, causes, named)...)
+		void = append(void, deferredFailures(m.errors, named)...)
 	}
 	void = append(void, canceledSiblings(m.errors, void)...)
 	unreceived := filter(m.open, func(call *runCall) bool { return call.record.hasError() })

@@ -82,7 +82,7 @@ type ContextMessage struct {
 	Cut bool
 	// Summary reports whether it is the summary of the session.
 	Summary bool
-	// Role is who speaks: "caller", "agent" or "note". It is empty from an older broker.
+	// Role is who speaks: "caller", "agent" or "note". It is empty if an earlier release has stored the context.
 	Role string
 }
 

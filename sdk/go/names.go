@@ -117,11 +117,7 @@ func (c *commands) atMailbox(
 func (c *commands) lookUp(ctx context.Context, text string) (string, error) {
 	reply := wireMailbox{MailAddress: text}
 	err := c.callOnce(ctx, 0, nil, fields{"name": text}, &reply, "AGENT.RESOLVE")
-	// An older broker looks for a local agent with this name, which must not get remote mail.
-	if clusterOf(text) != "" && clusterOf(reply.MailAddress) == "" {
-		reply.MailAddress = text
-	}
-	if err == nil || withCode(err, "UNKNOWN_COMMAND") != nil {
+	if err == nil {
 		c.names.set(text, reply.MailAddress)
 	} else if !errors.Is(err, ErrRequest) {
 		return "", err

@@ -146,7 +146,7 @@ func (c *commands) putPart(
 	data []byte,
 	headers map[string]string,
 ) error {
-	err := c.atAddress(ctx, address, func(address string) error {
+	return c.atAddress(ctx, address, func(address string) error {
 		target, err := subject("OBJECT.PUT", c.own.complete(address))
 		if err != nil {
 			return err
@@ -159,12 +159,6 @@ func (c *commands) putPart(
 			return c.send(a, target, data, headers, &struct{}{})
 		})
 	})
-	if withCode(err, "UNKNOWN_COMMAND") != nil {
-		return tooLarge(
-			"the content exceeds max_payload, and this broker cannot store it in parts: upgrade the broker",
-		)
-	}
-	return err
 }
 
 // upload stores the content as a new object of the mailbox. It disappears after an hour if no message or result refers to it.

@@ -72,9 +72,7 @@ func (s server) hasAddressOf(other server) bool { return s.address() == other.ad
 
 // accepts reports whether the server with this greeting may get credentials.
 func (s server) accepts(info greeting) bool {
-	isMember := info.Cluster != "" ||
-		len(info.ConnectURLs) > 0 // before release 0.6, brokers have no id
-	return !s.isAnnounced || isMember && info.Cluster == s.cluster
+	return !s.isAnnounced || info.Cluster != "" && info.Cluster == s.cluster
 }
 
 // entrance is what a login at a configured address has shown.

@@ -3,19 +3,14 @@ package mq9
 // Reads stored messages with QUERY, page after page.
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"iter"
-	"math"
-	"slices"
 	"time"
 )
 
-const (
-	defaultQueryMessages = 100
-	// A broker up to 0.8 has searched at least so many ids when it stops without a result.
-	idsOfEmptyPage = 50_000
-)
+const defaultQueryMessages = 100
 
 // QueryOptions are the filters of a QUERY. A message must match all of them.
 type QueryOptions struct {
@@ -68,13 +63,13 @@ func (c *commands) QueryAll(
 	}
 }
 
-// messagePage is the reply to a QUERY. Brokers up to 0.8 send only the messages.
+// messagePage is the reply to a QUERY.
 type messagePage struct {
 	messages []*Message
 	// Next is the first id of the next page, or 0 at the end of the mailbox.
 	Next int64 `json:"next"`
 	// LastMsgID is the newest id of the mailbox; only for a `paged` request.
-	LastMsgID *int64 `json:"last_msg_id"`
+	LastMsgID int64 `json:"last_msg_id"`
 	// EndID is the end_id of the request, or a later id if a key would be missing.
 	EndID int64 `json:"end_id"`
 }
@@ -116,10 +111,6 @@ type queryPages struct {
 	QueryOptions
 	client      *commands
 	mailAddress string
-	// isStalled says that the last page has not moved FromID. An older broker gives the same reply
-	// at the end of the mailbox as at the limit of its search.
-	isStalled     bool
-	ignoresFromID bool
 	// endID is where a loop ends, or 0. The broker keeps the replaced messages up to it.
 	endID int64
 }
@@ -136,66 +127,25 @@ func (p *queryPages) read(ctx context.Context) (messagePage, error) {
 	if err != nil {
 		return page, err
 	}
-	firstID, received := p.FromID, len(page.messages)
-	isEarlier := func(message *Message) bool { return message.MsgID < firstID }
-	page.messages = slices.DeleteFunc(page.messages, isEarlier)
-	p.ignoresFromID = len(page.messages) < received
-	switch {
-	case page.Next != 0:
-		p.FromID = page.Next
-	case page.LastMsgID != nil:
-		p.FromID = max(firstID, *page.LastMsgID+1)
-	case len(page.messages) > 0:
-		p.FromID = page.messages[len(page.messages)-1].MsgID + 1
-	}
-	p.isStalled = p.FromID == firstID
+	p.FromID = orDefault(page.Next, max(p.FromID, page.LastMsgID+1))
 	return page, nil
 }
 
 // readAll yields the messages up to the one that is the newest at the first request.
 func (p *queryPages) readAll(ctx context.Context, yield func(*Message) bool) error {
-	for endID := int64(math.MaxInt64); p.FromID <= endID; {
+	for {
 		page, err := p.read(ctx)
 		if err != nil {
 			return err
 		}
-		if page.LastMsgID != nil {
-			endID = orDefault(page.EndID, min(endID, *page.LastMsgID))
-			p.endID = endID
-		}
+		p.endID = cmp.Or(page.EndID, p.endID, page.LastMsgID)
 		for _, message := range page.messages {
-			if message.MsgID > endID || !yield(message) {
+			if message.MsgID > p.endID || !yield(message) {
 				return nil
 			}
 		}
-		if p.Key != "" { // A key has at most one message.
+		if page.Next == 0 || page.Next > p.endID {
 			return nil
 		}
-		if p.isStalled && p.FromID <= endID {
-			if found, err := p.hasLaterMessage(ctx); !found {
-				return err
-			}
-			if err := p.skipEmptyPage(); err != nil {
-				return err
-			}
-		}
 	}
-	return nil
-}
-
-// hasLaterMessage looks for a message with the tags. Unlike QUERY, FETCH searches to the end.
-func (p *queryPages) hasLaterMessage(ctx context.Context) (bool, error) {
-	start := StartOptions{Deliver: "from_id", FromID: p.FromID, Tags: p.Tags}
-	options := FetchOptions{StartOptions: start, NumMsgs: 1, MaxWait: Now}
-	result, err := p.client.fetchLeased(ctx, p.mailAddress, options)
-	return len(result.messages) > 0, err
-}
-
-// skipEmptyPage moves behind the ids that a stalled page has certainly covered.
-func (p *queryPages) skipEmptyPage() error {
-	if p.ignoresFromID {
-		return invalidRequest("reading further needs a broker of 0.2 or later")
-	}
-	p.FromID += idsOfEmptyPage
-	return nil
 }

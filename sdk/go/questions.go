@@ -60,7 +60,7 @@ func (o AskOptions) field(isSealed bool, refusal string) (any, error) {
 	return json.RawMessage(data), nil
 }
 
-// accepts checks a stored answer. The broker checks it too, unless the task is sealed or the broker is older.
+// accepts checks a stored answer. The broker checks it too, unless the task is sealed.
 func (o AskOptions) accepts(stored rowValue) bool {
 	if stored.IsDefault || stored.IsBytes {
 		return stored.IsDefault || o.Type == "" && len(o.Choices) == 0

@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-const pauseDelay = time.Minute // an older broker cannot pause a task, so it gets the message back for this time
+const pauseDelay = time.Minute // if a pause fails, the broker gets the message back for this time
 
 var mismatchTexts = map[string]string{
 	mismatchAdded:     "the function makes another call than in its first run",
@@ -176,12 +176,8 @@ func (t *RunningTask) interrupt(ctx context.Context) (isInterrupted bool, err er
 			pause["call"], pause["reason"] = token, shortReason(reason.Reason+decisionAdvice)
 		}
 	})
-	if reply, err := t.sendUpdate(
-		ctx,
-		fields{"pause": pause, "raised": t.quotesError(reason.Reason)},
-		map[string]string{},
-	); err != nil ||
-		reply.Journal < journalFormat {
+	body := fields{"pause": pause, "raised": t.quotesError(reason.Reason)}
+	if _, err := t.sendUpdate(ctx, body, map[string]string{}); err != nil {
 		return true, &RetryLater{Delay: pauseDelay, Reason: reason.Error()}
 	}
 	t.stop(nil) // the same message can come again

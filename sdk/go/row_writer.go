@@ -111,15 +111,9 @@ func (r *taskRun) flush() (err error) {
 	}
 	var rows []*queuedRow
 	r.locked(func() { rows, r.queue, err = r.queue, nil, orDefault(r.aborted, r.task.loadError()) })
-	if r.store.isUnordered() {
-		rows = withMarkerRows(rows, 0)
-	}
 	for limit := len(rows); len(rows) > 0 && err == nil; {
 		var count int
-		wasUnordered := r.store.isUnordered()
 		switch count, err = r.store.add(r.task.ctx, rows[:min(limit, len(rows))], r.onStored); {
-		case err == nil && !wasUnordered && r.store.isUnordered():
-			rows = withMarkerRows(rows, count)
 		case err == nil:
 			rows = rows[count:]
 		case count > 1: // which one has the broker refused?
@@ -134,12 +128,10 @@ func (r *taskRun) flush() (err error) {
 	return err
 }
 
-// onStored: the number is 0 if an older broker cannot have the row.
 func (r *taskRun) onStored(stored *queuedRow, number, dueMs int64) {
 	r.change(func() {
-		if stored.Number, stored.DueMs = number, dueMs; number != 0 {
-			r.rows = append(r.rows, stored.row)
-		}
+		stored.Number, stored.DueMs = number, dueMs
+		r.rows = append(r.rows, stored.row)
 		if stored.ends != nil {
 			r.machine.stored(&stored.ends.runCall)
 		}

@@ -167,7 +167,7 @@ func (c *durableCall) beginNewWork() error {
 func (c *durableCall) yieldToQuestion() error {
 	r, age := c.run, c.run.waits.questionAge()
 	mayYield := (c.Kind == kindStep || c.Kind == kindSleep) && !c.isTimer
-	if age <= questionTimeMax || !r.store.hasJournal() || !mayYield {
+	if age <= questionTimeMax || !r.store.hasJournal.Load() || !mayYield {
 		return nil
 	}
 	c.stopLooking()
@@ -265,7 +265,7 @@ func (r *taskRun) handOver(waits []*branchWait, isDurable bool) error {
 	sealedID := envelopeID("")
 	r.locked(func() {
 		if asking := firstAsking(waits); asking != nil {
-			if r.store.hasJournal() {
+			if r.store.hasJournal.Load() {
 				asking.question.call = asking.question.asker.began.ID
 			}
 			body["state"], body["event"], body["ask"] = "input-required", asking.question.text, asking.question.ask

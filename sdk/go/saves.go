@@ -42,12 +42,7 @@ func (r *taskRun) save(ctx context.Context, value json.RawMessage) error {
 	var replaced []*row
 	r.locked(func() {
 		if mark != nil && len(r.rows) > 0 {
-			change.floor, replaced = orDefault(
-				mark.Number,
-				r.rows[len(r.rows)-1].Number,
-			), r.replacedBy(
-				mark,
-			)
+			change.floor, replaced = mark.Number, r.replacedBy(mark)
 			r.keyFloor.Store(change.floor)
 		}
 		body["snapshot"] = task.stored.next(value, change)

@@ -210,9 +210,7 @@ func (t *RunningTask) loadForCheck(ctx context.Context) error {
 	get := func(into any) error {
 		var reply map[string]json.RawMessage
 		err := t.read(ctx, "TASK.STEPS", t.name(), fields{"snapshot": true}, &reply)
-		if delete(reply, "steps"); err == nil && reply["journal"] == nil {
-			err = needsUpgrade("cannot give a replay its snapshot")
-		}
+		delete(reply, "steps")
 		data, _ := json.Marshal(reply) // it comes from JSON
 		return orDefault(err, json.Unmarshal(data, into))
 	}

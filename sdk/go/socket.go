@@ -32,6 +32,7 @@ type greeting struct {
 	ClientPort   int      `json:"client_port"`
 	ServerIP     string   `json:"server_ip"`
 	Port         int      `json:"port"`
+	Level        *int     `json:"mq9_level"`
 }
 
 // countedConn counts bytes below TLS and all framing, so that an incomplete frame shows progress.
@@ -133,7 +134,9 @@ func (s *socket) readGreeting(ctx context.Context) error {
 	case s.server.needsTLS:
 		return errors.New("the server sent no greeting")
 	default:
-		return errors.New("the server sent no greeting: if it expects TLS first, use tls://; if this is its monitoring port, use its NATS port (4222 by default)")
+		return errors.New(
+			"the server sent no greeting: if it expects TLS first, use tls://; if this is its monitoring port, use its NATS port (4222 by default)",
+		)
 	}
 	if err := rejection(line); err != nil {
 		return err

@@ -126,7 +126,7 @@ func (s *standIn) request(
 	if reply == nil {
 		return ErrSuspended
 	}
-	reply["now_ms"], reply["journal"] = s.nowMs(), journalFormat
+	reply["now_ms"] = s.nowMs()
 	data, err := reply.body()
 	return orDefault(err, json.Unmarshal(data, into))
 }

@@ -34,11 +34,11 @@ type rowItem struct {
 type stepStore struct {
 	task        *RunningTask
 	name        string
-	round       int64        // how often a retry has dropped rows
-	retriedAt   int64        // the number of the last row before the latest retry
-	format      atomic.Int64 // of the journals of the broker; 0 before its first reply
-	isCorrected bool         // the rows can have an answer for another input
-	correctedAt int64        // the number of the last row before the latest corrected input
+	round       int64       // how often a retry has dropped rows
+	retriedAt   int64       // the number of the last row before the latest retry
+	hasJournal  atomic.Bool // this run has loaded or stored rows, and so knows the time of the broker
+	isCorrected bool        // the rows can have an answer for another input
+	correctedAt int64       // the number of the last row before the latest corrected input
 	start       time.Time
 	startMs     atomic.Int64 // the same moment by the clock of the broker
 }
@@ -63,12 +63,12 @@ func (s *stepStore) onReply(
 func (s *stepStore) load(ctx context.Context) (rows []*row, err error) {
 	for after := int64(0); ; {
 		var reply struct {
-			Steps                []*row
-			Next, Round, Journal int64
-			Corrected            bool
-			RetriedAt            int64 `json:"retried_at"`
-			CorrectedAt          int64 `json:"corrected_at"`
-			NowMs                int64 `json:"now_ms"`
+			Steps       []*row
+			Next, Round int64
+			Corrected   bool
+			RetriedAt   int64 `json:"retried_at"`
+			CorrectedAt int64 `json:"corrected_at"`
+			NowMs       int64 `json:"now_ms"`
 		}
 		if err := s.task.read(
 			ctx,
@@ -88,7 +88,7 @@ func (s *stepStore) load(ctx context.Context) (rows []*row, err error) {
 			s.round, s.retriedAt = reply.Round, reply.RetriedAt
 			s.isCorrected, s.correctedAt = reply.Corrected, reply.CorrectedAt
 			s.onReply(reply.NowMs)
-			s.format.Store(max(1, reply.Journal))
+			s.hasJournal.Store(true)
 			return s.prepared(ctx, rows)
 		}
 	}
@@ -102,7 +102,7 @@ func (s *stepStore) prepared(ctx context.Context, rows []*row) ([]*row, error) {
 	if err := s.checkOrder(ctx, rows); err != nil {
 		return nil, err
 	}
-	discardIncompleteOrder(rows, !s.hasJournal())
+	discardIncompleteOrder(rows)
 	restoreMarkers(rows)
 	return rows, nil
 }
@@ -121,10 +121,6 @@ func withoutForgeries(rows []*row) (kept []*row) {
 	}
 	return kept
 }
-
-func (s *stepStore) isUnordered() bool { return s.format.Load() == 1 }
-
-func (s *stepStore) hasJournal() bool { return s.format.Load() >= journalFormat }
 
 // checkOrder: the broker must not decide which call of a sealed task gets an outcome.
 func (s *stepStore) checkOrder(ctx context.Context, rows []*row) error {
@@ -176,14 +172,6 @@ func (s *stepStore) add(
 	rows []*queuedRow,
 	onStored func(stored *queuedRow, number, dueMs int64),
 ) (int, error) {
-	isNewKind := rows[0].Kind == kindCalls || rows[0].Kind == kindWarning
-	if isNewKind && s.isUnordered() {
-		onStored(rows[0], 0, 0)
-		return 1, nil
-	}
-	if !s.hasJournal() {
-		rows = rows[:1]
-	}
 	items, headers, err := s.items(ctx, rows)
 	if err != nil {
 		return len(items) + 1, err
@@ -193,16 +181,11 @@ func (s *stepStore) add(
 		fields{"steps": items, "sends": sendItems(items[0].sends)},
 		headers,
 	)
-	switch {
-	case isNewKind && withCode(err, "INVALID_REQUEST") != nil && s.format.CompareAndSwap(0, 1):
-		return 0, nil
-	case err != nil:
+	if err != nil {
 		return len(items), err
-	case reply.LastStep == 0:
-		return 1, taskFailed("the broker cannot store steps: upgrade it, and then retry the task")
 	}
 	s.onReply(reply.NowMs)
-	s.format.CompareAndSwap(0, max(1, reply.Journal))
+	s.hasJournal.Store(true)
 	for index, item := range items {
 		dueMs := item.AtMs
 		if item.DelayMs != nil {
@@ -254,9 +237,6 @@ func (s *stepStore) item(added *row) (item rowItem, err error) {
 		Ref:    added.Ref,
 		Error:  added.Error,
 		Order:  added.Order,
-	}
-	if s.isUnordered() {
-		item.Order = nil
 	}
 	value, seal, keys := *added.own, s.task.seal, s.task.client.keys
 	if seal != nil {

@@ -107,20 +107,12 @@ func (t *tail) readPage(ctx context.Context, fetched []*Message) ([]*Message, er
 		}
 	}
 	t.isBehind = page.Next != 0
-	if pages.isStalled && len(fetched) > 0 {
-		if err := pages.skipEmptyPage(); err != nil {
-			return nil, err
-		}
-		pages.FromID = min(pages.FromID, fetched[len(fetched)-1].MsgID+1)
-	}
 	for _, message := range fetched {
 		if message.MsgID < pages.FromID {
 			messages = append(messages, message)
 		}
 	}
-	if len(messages) > 0 || !pages.isStalled { // Otherwise the start time can still be ahead.
-		t.moveTo(pages.FromID)
-	}
+	t.moveTo(pages.FromID)
 	return uniqueByID(messages), nil
 }
 

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"sync"
 	"time"
+	"unicode"
 )
 
 const (
@@ -126,7 +127,7 @@ type wireTask struct {
 	QuestionID     int64        `json:"question_id"` // the generation at which the open question was first asked
 
 	Waiting  wireWaiting `json:"waiting"`
-	Warnings *int        `json:"warnings"` // nil from a broker of release 0.7
+	Warnings int         `json:"warnings"`
 
 	Answers []wireAnswered `json:"answers"`
 }
@@ -179,7 +180,7 @@ func (w *wireTask) status(id string) TaskStatus {
 		InputPreview:   w.InputPreview,
 		FailedAttempts: w.FailedAttempts,
 		UnreadSignals:  unread,
-		Warnings:       *orDefault(w.Warnings, new(int)),
+		Warnings:       w.Warnings,
 		Pause:          w.Waiting.pause(),
 		Answers:        answers,
 	}
@@ -551,8 +552,8 @@ func (t *Task) AnswerQuestion(ctx context.Context, questionID string, payload an
 
 // AnswerWith is like Answer, with options.
 func (t *Task) AnswerWith(ctx context.Context, payload any, options AnswerOptions) (bool, error) {
-	if err := t.checkClaim(ctx, options.OnBehalfOf); err != nil {
-		return false, err
+	if strings.ContainsFunc(options.OnBehalfOf, unicode.IsControl) {
+		return false, invalidRequest("OnBehalfOf cannot contain control characters")
 	}
 	questionID := orDefault(options.QuestionID, t.subtaskQuestion)
 	if generation := ownGeneration(questionID); generation != 0 || questionID == "" {
@@ -651,9 +652,6 @@ func (t *Task) answer(
 
 func (t *Task) answerOnlySubtask(ctx context.Context, payload any, person string) (bool, error) {
 	nodes, err := t.Tree(ctx)
-	if withCode(err, "UNKNOWN_COMMAND") != nil || withCode(err, "INVALID_REQUEST") != nil {
-		return false, nil // the broker has no subtasks
-	}
 	nodes = slices.DeleteFunc(
 		nodes,
 		func(node TaskNode) bool { return node.Node == "" || node.Question == nil },

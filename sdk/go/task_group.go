@@ -113,7 +113,7 @@ func (g *TaskGroup) OpenQuestions(ctx context.Context) iter.Seq2[*Task, error] {
 	return g.questions(ctx, 0)
 }
 
-// questions waits for new ones, unless laterWait is 0. The first request does not wait, so that an older broker is an error at once.
+// questions waits for new ones, unless laterWait is 0. The first request lists those that are open already.
 func (g *TaskGroup) questions(
 	ctx context.Context,
 	laterWait time.Duration,
@@ -125,9 +125,6 @@ func (g *TaskGroup) questions(
 				wait,
 				fields{"after": groupTasksMax, "questions_after": after, "subtasks": true},
 			) // no end of a task ends the wait
-			if err == nil && page.Questions == nil {
-				err = invalidRequest("the broker lists no questions, and must be upgraded")
-			}
 			if err != nil {
 				yield(nil, err)
 				return

@@ -112,9 +112,6 @@ func (c *Client) SignalOrSubmit(
 	if err != nil {
 		return nil, err
 	}
-	if reply.Signal == nil {
-		return nil, needsUpgrade("has submitted the task without its signal")
-	}
 	return c.submitted(reply, options.SealFor)
 }
 

@@ -76,9 +76,7 @@ func (t *RunningTask) updateByReference(ctx context.Context, body fields, tooLar
 		return err
 	}
 	body["snapshot"] = object.value()
-	if _, err = t.sendUpdate(ctx, body, object.headers()); withCode(err, "INVALID_REQUEST") != nil {
-		return tooLarge // an older broker accepts an object only for a result
-	}
+	_, err = t.sendUpdate(ctx, body, object.headers())
 	return err
 }
 
@@ -86,7 +84,6 @@ func (t *RunningTask) updateByReference(ctx context.Context, body fields, tooLar
 type updateReply struct {
 	LastStep int64 `json:"last_step"`
 	NowMs    int64 `json:"now_ms"`
-	Journal  int64 `json:"journal"`
 
 	DeliveryPaused bool `json:"delivery_paused"`
 }
@@ -205,7 +202,7 @@ func (t *RunningTask) read(ctx context.Context, name, task string, body fields, 
 // queueState: with Backlog, other tasks wait for a worker. With Blocked, the subtasks of this task will not end soon.
 type queueState struct {
 	Backlog, Blocked bool
-	Successor        *bool // another worker can continue the task; nil from an older broker
+	Successor        bool // another worker can continue the task
 }
 
 func (t *RunningTask) readQueue() (queue queueState, err error) {

@@ -110,11 +110,6 @@ func (o TaskListOptions) filter() TaskFilter {
 	}
 }
 
-// needsSearch reports whether an older broker would ignore a field.
-func (o TaskListOptions) needsSearch() bool {
-	return len(o.Tags) > 0 || o.MsgID+o.Waiting+o.Error+o.ErrorGroup != ""
-}
-
 // TaskList returns the tasks of a mailbox, the latest change first, without their results.
 func (c *Client) TaskList(
 	ctx context.Context,
@@ -122,9 +117,8 @@ func (c *Client) TaskList(
 	options TaskListOptions,
 ) (*TaskPage, error) {
 	var reply struct {
-		Tasks    []wireTask
-		Next     string
-		Filtered bool
+		Tasks []wireTask
+		Next  string
 	}
 	err := c.withFilter(ctx, options.filter(), func(body fields) error {
 		body["why"], body["limit"], body["after"] = true, optional(
@@ -137,22 +131,11 @@ func (c *Client) TaskList(
 	if err != nil {
 		return nil, err
 	}
-	if options.needsSearch() && !reply.Filtered {
-		return nil, needsUpgrade("cannot search by id, tag, waiting reason or error")
-	}
 	page := &TaskPage{Next: reply.Next}
 	for _, task := range reply.Tasks {
-		if options.Warnings && task.Warnings == nil { // a broker of release 0.7 ignores this filter
-			return nil, errWarningsFilter()
-		}
 		page.Tasks = append(page.Tasks, task.status(c.taskID(mailAddress, task.Task)))
 	}
 	return page, nil
-}
-
-func errWarningsFilter() error {
-	const text = "the filter Warnings is not supported: upgrade the broker"
-	return &Error{Kind: ErrRequest, Code: "UNKNOWN_COMMAND", Text: text}
 }
 
 func (c *Client) taskID(mailAddress, name string) string {

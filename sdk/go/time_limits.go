@@ -29,7 +29,7 @@ func timeLimit(message *Message) time.Duration {
 	if !hasLimit {
 		return 0
 	}
-	// An older broker delivers any text of the sender.
+	// A message that an earlier release has stored can have any text.
 	if limit, err := strconv.ParseFloat(
 		text,
 		64,

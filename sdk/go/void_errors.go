@@ -81,14 +81,10 @@ func (c *runCall) hasActed() bool {
 
 // deferredFailures returns the calls that RetryLater repeats, whatever has followed them: those
 // that it names. Repeating the others could pay by card after a fallback has paid by wallet.
-func deferredFailures(failures []seenError, causes, named []*runCall) (void []*runCall) {
-	isNamed, repeatsAll := callSet(named), false
-	// Only release 0.8 has repeated unnamed errors.
-	if current, _ := currentEdition(); !editionHas(namedRetries) && current == 8 {
-		isNamed, repeatsAll = callSet(causes), len(causes) == 0
-	}
+func deferredFailures(failures []seenError, named []*runCall) (void []*runCall) {
+	isNamed := callSet(named)
 	for _, each := range failures {
-		if isNamed[each.call] || repeatsAll && each.call.hasFailed() {
+		if isNamed[each.call] {
 			void = append(void, each.call)
 		}
 	}

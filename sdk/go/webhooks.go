@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"slices"
 	"strings"
 	"time"
 )
@@ -24,8 +23,6 @@ type Webhook struct {
 
 	events string // Separated by spaces, so that the struct is comparable.
 }
-
-const workWaiting = "mailbox.work_waiting"
 
 // Events returns what the broker announces, or nil if it announces only waiting work.
 func (w Webhook) Events() []string {
@@ -82,12 +79,7 @@ func (c *commands) WebhookSetWith(
 	if options.Events != nil {
 		body["events"] = options.Events
 	}
-	webhook, err := c.webhook(ctx, body, "WEBHOOK.SET", mailAddress)
-	isNew := func(event string) bool { return event != workWaiting }
-	if err == nil && webhook.events == "" && slices.ContainsFunc(options.Events, isNew) {
-		return nil, needsNewestRelease("webhooks for questions")
-	}
-	return webhook, err
+	return c.webhook(ctx, body, "WEBHOOK.SET", mailAddress)
 }
 
 // WebhookGet returns the webhook of a mailbox. The error is ErrNotFound if it has none.

@@ -25,18 +25,15 @@ const (
 //	the workers have become slow           it shrinks: other members of the group can have the messages
 //
 // A consumer whose messages must not arrive unasked has a window only while it is idle.
-//
-// A broker of an earlier release replies to the request once, as to an ordinary FETCH, or with an error.
 type window struct {
-	consumer  *Consumer
-	address   string
-	options   FetchOptions
-	request   *openRequest
-	sizeMax   int
-	changed   *event
-	ended     *event
-	isIdle    atomic.Bool // no message has been in flight since it opened
-	isRefused atomic.Bool // the broker knows no windows
+	consumer *Consumer
+	address  string
+	options  FetchOptions
+	request  *openRequest
+	sizeMax  int
+	changed  *event
+	ended    *event
+	isIdle   atomic.Bool // no message has been in flight since it opened
 
 	// The lock of the keeper protects these fields.
 	size      int
@@ -155,7 +152,7 @@ func (w *window) onDropped() {
 // close ends the window, and waits for the messages that are on their way. It returns why the window has ended by itself.
 func (w *window) close() error {
 	// Also after the last reply, because a request that was on its way may have opened the window again.
-	if w.size > 0 && !w.isRefused.Load() { // only this goroutine changes the size
+	if w.size > 0 { // only this goroutine changes the size
 		w.send(0)
 		timer := w.consumer.client.congestion.afterFunc(windowCloseTimeout, w.ended.set)
 		<-w.ended.done()
@@ -170,9 +167,6 @@ func (w *window) close() error {
 
 // end: the last reply has arrived, or the connection is lost.
 func (w *window) end(err error) {
-	if failure := (*Error)(nil); errors.As(err, &failure) && failure.Code == "INVALID_REQUEST" {
-		w.isRefused.Store(true)
-	}
 	w.consumer.lock().Lock()
 	w.failure = errors.Join(w.failure, err)
 	w.consumer.lock().Unlock()
@@ -183,30 +177,22 @@ func (w *window) end(err error) {
 func (w *window) onReply(reply *nats.Msg) {
 	switch {
 	case reply.Reply != "":
-		w.take([]*Message{streamedMessage(reply.Header, reply.Data)}, reply.Reply)
+		w.take(streamedMessage(reply.Header, reply.Data), reply.Reply)
 	case reply.Header.Get(statusHeader) == streamEnd:
 		w.end(nil)
 	default:
-		messages, err := jsonMessages(reply.Data)
-		if err == nil {
-			w.take(messages, "")
-			err = invalidRequest("the broker knows no windows")
-		}
-		w.end(err)
+		w.end(decode(reply.Data, &struct{}{}))
 	}
 }
 
-// take hands the messages of one lease to the consumer. outcome is the subject that acknowledges the only message, or empty.
-func (w *window) take(messages []*Message, outcome string) {
-	if len(messages) == 0 {
-		return
-	}
-	c := w.consumer
+// take hands a message to the consumer. outcome is the subject that acknowledges it.
+func (w *window) take(message *Message, outcome string) {
+	c, messages := w.consumer, []*Message{message}
 	c.client.received(messages, w.address, true)
 	lease := newLease(
 		c.mailAddress,
 		c.options.GroupName,
-		messages[0].Fence,
+		message.Fence,
 		w.options.AckWait,
 		w.request.generation,
 		c.onLost,

@@ -286,7 +286,7 @@ await Promise.all([opening.drain(), client.drain()]);
 // The program closes its client while the client checks whether the server still responds.
 const silent = createServer((socket) => {
   let pings = 0;
-  socket.write('INFO {"version":"2.10.0","proto":1,"headers":true,"max_payload":1000}\r\n');
+  socket.write('INFO {"proto":1,"headers":true,"max_payload":1000,"mq9_level":13}\r\n');
   socket.on("error", () => {});
   socket.on("data", (data) => {
     if (data.includes("PING")) pings++ ? silent.emit("checked") : socket.write("PONG\r\n");

@@ -136,6 +136,14 @@ assert.deepEqual([state, sent.length, subtasks.length], ["completed", 2, 2]);
 // White space from another sender rounds nothing.
 const spaced = new TextEncoder().encode(`[${ID + 1n}\t, ${ID} , ${ID}\t\n]`);
 assert.deepEqual((await simulate((ids) => ids, spaced)).result, [ID + 1n, ID, ID]);
+
+// A mark counts only behind an integer, and digits in a text stay as they are.
+const marked = new TextEncoder().encode(`[${ID}\t,-${ID}\t,1e-${ID}\t,0.${ID}\t,"${ID}"]`);
+const printed = (items) => items.map((item) => `${typeof item} ${item}`);
+assert.deepEqual(
+  (await simulate(printed, marked)).result,
+  printed([Number(ID), -Number(ID), 0, Number(`0.${ID}`), `${ID}`]),
+);
 delete process.env.MQ9_EXACT_NUMBERS;
 
 // What JSON omits of an instance is a warning with its place.

@@ -62,8 +62,5 @@ function base32(bytes: Uint8Array): string {
 /** The owner token of the mailbox at `address`, for the programs that know the key of the agent. */
 export function ownerToken(key: string, address: string): string {
   const digest = hmac(sha256, encoder.encode(key), encoder.encode(address));
-  return btoa(String.fromCharCode(...digest))
-    .replace(/\+/g, "-")
-    .replace(/\//g, "_")
-    .replace(/=+$/, "");
+  return digest.toBase64({ alphabet: "base64url", omitPadding: true });
 }

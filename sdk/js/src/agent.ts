@@ -46,10 +46,7 @@ export interface AgentOptions extends Omit<MailboxSettings, "timeoutMs" | "signa
 export class Agent {
   /** The address of its mailbox. Other programs can only send to it. The program that runs the agent can also read it. */
   address: string;
-  /**
-   * The id of the lease to which the broker has attached the agent; empty with an older broker.
-   * @internal
-   */
+  /** The id of the lease to which the broker has attached the agent, or empty. @internal */
   leaseId = "";
   /** The broker may lack its latest report. @internal */
   isReportDue = false;
@@ -65,7 +62,6 @@ export class Agent {
   readonly #report: Record<string, unknown> = {};
   #reportsSent = 0;
   #hasWarned = false;
-  #isTracked = false; // an older broker knows no instances
   #registering?: Promise<void>; // again, after the start
   #isClosed = false;
   #release?: () => void; // ends this instance in `ownAgents`
@@ -113,8 +109,7 @@ export class Agent {
     this.heartbeats.remove(this);
     try {
       await this.#registering?.catch(() => {}); // its caller gets the error
-      if (this.#isTracked || (await this.#isOnlyInstance()))
-        await this.client.command("AGENT.UNREGISTER", [], this.#identity);
+      await this.client.command("AGENT.UNREGISTER", [], this.#identity);
     } catch (failure) {
       if (failure instanceof NotFound) return; // a repeated request does not find the agent any more
       this.heartbeats.replaceLease();
@@ -147,7 +142,6 @@ export class Agent {
       const reply = await this.#attach((options) =>
         this.client.register({ ...this.#card, mailbox: this.#complete }, { ...options, headers }),
       );
-      this.#isTracked = "instances" in reply;
       this.#declarations.onRegistered(reply);
       this.#warnOf(reply.other_programs?.[0]);
     } catch (failure) {
@@ -166,15 +160,6 @@ export class Agent {
 
   get #identity(): object {
     return { name: this.name, mailbox: this.#complete, instance: this.#card.instance };
-  }
-
-  /** Whether no other instance has registered. An older broker would unregister it too. */
-  async #isOnlyInstance(): Promise<boolean> {
-    const fields = { name: this.name.endsWith("*") ? `${this.name}*` : this.name }; // a star at the end stands for any text
-    const { agents } = await this.client.command("AGENT.DISCOVER", [], fields);
-    return agents.some(
-      ({ revision, instance }: Fields) => revision === 1 && instance === this.#card.instance,
-    );
   }
 
   /** Copies of one program share an agent on purpose. Two different ones probably have the same name by accident. */
@@ -233,8 +218,7 @@ export class Agent {
   /** What a typed input adds to a report. The schema alone must not replace what the program has sent with `agentReport`. */
   #schemaFields(): Fields | undefined {
     if (!this.#inputFields || this.#hasReport) return this.#inputFields;
-    // An older broker ignores the mark, and would reset the status of the card.
-    return { ...this.#inputFields, mq9_schema_only: true, status: this.#card.status };
+    return { ...this.#inputFields, mq9_schema_only: true };
   }
 
   /** The next message of the agent; see `Client.receive`. */

@@ -20,7 +20,7 @@ export const ANSWERS_PROBE = { limit: 0, answers: true };
 export interface Answered {
   /** The authenticated user; empty for an anonymous client and for a default. */
   user: string;
-  /** The time of the broker; 0 if an older broker or worker has left no record. */
+  /** The time of the broker; 0 for an answer that was stored without a record. */
   timeMs: number;
   /** The person for whom that user says it has answered. Nobody has checked this claim. */
   onBehalfOf: string;
@@ -38,7 +38,7 @@ export function answeredFrom(fields: Fields = {}): Answered {
   };
 }
 
-/** The record in the headers of an answer. An older broker delivers any text of the sender. @internal */
+/** The record in the headers of an answer. An answer that an earlier release has stored can have any text there. @internal */
 export function recordIn(headers: Record<string, string>): Fields | undefined {
   try {
     const record = JSON.parse(header(headers, ANSWERED) ?? "");

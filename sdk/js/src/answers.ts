@@ -7,7 +7,6 @@
  */
 
 import { RECORD_KEY } from "./answer-records.js";
-import { editionHas, FALSE_REFUSALS } from "./editions.js";
 import { resultIn, valueWith } from "./history.js";
 import { consentIn, onlyTests, usesAsText } from "./inspection/approvals.js";
 import { type AskOptions, fits } from "./questions.js";
@@ -93,7 +92,6 @@ export class AnswerRules {
     if (!answer || consent === undefined) return { answer };
     if (consent) return { answer: !choices && this.#isOnlyTested ? true : answer };
     if (this.#isOnlyTested) return { answer: false, isGuessed: true };
-    if (!editionHas(FALSE_REFUSALS)) return { answer };
     // JavaScript has no text or object that is false, so only a pause keeps a no from approving.
     const isSafe = usesAsText(this.source(), this.question, answer);
     return isSafe ? { answer } : { problem: TRUTHY_REFUSAL };

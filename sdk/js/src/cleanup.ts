@@ -5,7 +5,6 @@
  * has passed to `onAbort`. Then it runs these functions as steps of the second task, the last one first.
  */
 
-import { editionHas, KEY_WAITS } from "./editions.js";
 import type { TaskFailed } from "./errors.js";
 import { hasCode, taskFailure } from "./failures.js";
 import { recordOf } from "./replay/calls.js";
@@ -20,7 +19,7 @@ export async function addCleanup(run: Run, plan: StepPlan, plans: StepPlan[]): P
   run.beginWait("onAbort");
   run.becomeDurable();
   const cleanup: StepPlan = { ...plan, role: "cleanup" };
-  run.link.needsRecipients ||= editionHas(KEY_WAITS);
+  run.link.needsRecipients = true;
   plans.push(cleanup);
   return run.perform(
     { ...stepFields(run, "cleanup", plan), placed: true },

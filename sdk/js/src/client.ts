@@ -10,9 +10,8 @@ import { type ConsumeOptions, Consumer, type WorkOptions } from "./consumer.js";
 import { Attachment, type FileSource } from "./content.js";
 import { currentTask, isInFunction, runOutside } from "./context.js";
 import { DRAIN_TIMEOUT_MS } from "./defaults.js";
-import { currentEdition } from "./editions.js";
 import { withEnvironment } from "./environment.js";
-import { brokerTooOld, invalidRequest, unavailable } from "./errors.js";
+import { invalidRequest } from "./errors.js";
 import { type ExcludeOptions, setExclusion } from "./exclusion.js";
 import { variable } from "./files.js";
 import { Heartbeats } from "./heartbeats.js";
@@ -61,7 +60,7 @@ import {
   type TaskListOptions,
 } from "./task-search.js";
 import type { Untyped } from "./values.js";
-import { DEFAULT_EVENT, type Webhook, type WebhookOptions, webhookFrom } from "./webhooks.js";
+import { type Webhook, type WebhookOptions, webhookFrom } from "./webhooks.js";
 import { checkMailbox, type Fields, type SendOptions } from "./wire.js";
 import type { WorkFunction } from "./workers.js";
 
@@ -95,7 +94,6 @@ export class Client extends CommandClient {
     servers: string | Iterable<string>,
     options: ConnectOptions,
   ): Promise<Client> {
-    currentEdition(); // An unknown edition must fail here, and not in the middle of a task.
     const urls = typeof servers === "string" ? servers : [...servers];
     const complete = withEnvironment(urls, options);
     const client = new Client(urls, complete);
@@ -148,8 +146,6 @@ export class Client extends CommandClient {
     const address = checkMailbox(mailAddress, "signalOrSubmit");
     const headers = { ...NEW_TASK, "mq9-signal": await signalHeader(this, address, options) };
     const reply = await this.#postTask(address, payload, options, headers);
-    if (!reply.signal)
-      throw brokerTooOld("`signalOrSubmit`, and has stored the task without the signal");
     return submitted(this, this.names.known(address), reply, options.sealFor);
   }
 
@@ -415,9 +411,6 @@ export class Client extends CommandClient {
     const { secret, events, consoleUrl } = options;
     const fields = { url: String(url), secret, events, console_url: consoleUrl?.toString() };
     const { webhook } = await this.command("WEBHOOK.SET", [String(mailAddress)], fields, options);
-    const isIgnored = !webhook.events && events?.some((each) => each !== DEFAULT_EVENT);
-    if (isIgnored)
-      throw unavailable("webhooks for questions need the newest release on all brokers");
     return webhookFrom(webhook);
   }
 

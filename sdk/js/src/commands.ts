@@ -64,7 +64,6 @@ import {
   checkMailbox,
   type Encoded,
   encodeMessage,
-  explainFetchError,
   type Fields,
   fetchBody,
   IdSource,
@@ -776,9 +775,10 @@ export class CommandClient {
         maxWaitMs: attempts.restOfWaitMs(maxWaitMs),
         hold: holds(),
       });
-    const { messages, leaseMs, isComplete } = await attempts
-      .run(() => this.connection.request(attempts, target, body()), leasedMessages)
-      .catch(explainFetchError);
+    const { messages, leaseMs, isComplete } = await attempts.run(
+      () => this.connection.request(attempts, target, body()),
+      leasedMessages,
+    );
     await this.received(messages, address, Boolean(options.groupName));
     return { messages, leaseMs: options.ackWaitMs ?? leaseMs, isComplete };
   }
@@ -961,8 +961,8 @@ export class CommandClient {
    * Register or replace an agent, and return the address to which others send. The card contains `name` or `mailbox`, and any
    * fields that describe the agent. Without `mailbox`, the broker makes the address from the name.
    */
-  async agentRegister(agentCard: object, options: CallOptions = {}): Promise<string | undefined> {
-    return (await this.register(agentCard, options)).mailbox; // older brokers do not return it
+  async agentRegister(agentCard: object, options: CallOptions = {}): Promise<string> {
+    return (await this.register(agentCard, options)).mailbox;
   }
 
   /** Register an agent, and return all fields of the reply. @internal */
@@ -1016,11 +1016,9 @@ export class CommandClient {
     };
     const more = { status, min_score: minScore, explain, clusters, ...filterFields(options) };
     const reply = await this.#modelCommand("AGENT.DISCOVER", { ...fields, ...more }, options);
-    const found: Agents["agents"] = reply.agents ?? [];
-    const agents = found.filter((agent) => !options.verified || agent.verified === true); // older brokers ignore the filter
     return {
-      agents,
-      total: agents.length < found.length ? agents.length : (reply.total ?? 0),
+      agents: reply.agents ?? [],
+      total: reply.total ?? 0,
       partial: Boolean(reply.partial),
     };
   }
@@ -1092,7 +1090,7 @@ function delayToken(delayId: string | Receipt): string {
   return token;
 }
 
-/** The fields of an ACK that select messages. Each request contains `msg_id`, because older brokers know no other field. */
+/** The fields of an ACK that select messages. The broker's fast path needs `msg_id` also in a batch. */
 function* ackSelections(msgId: number | Iterable<number>, isSingle: boolean): Generator<object> {
   if (typeof msgId === "number" && !isSingle) {
     yield { msg_id: msgId };

@@ -16,7 +16,7 @@ import type { TokenFunction } from "./credentials.js";
 import { SILENCE_MS } from "./defaults.js";
 import { causesText, Dialer } from "./dialer.js";
 import { Forbidden, invalidRequest, Mq9Error, RequestError, unavailable } from "./errors.js";
-import type { Reply } from "./frames.js";
+import { isNoResponders, type Reply } from "./frames.js";
 import { type ConnectionListener, type Health, HealthTracker } from "./health.js";
 import type { Link } from "./link.js";
 import { LinkSilent, LinkWatcher } from "./link-watcher.js";
@@ -25,7 +25,6 @@ import { Attempts, Closed, Event, LinkRejected, Outage, ResponseLost } from "./r
 import { newToken, randomHex } from "./wire.js";
 
 const TENANT = /^[a-z0-9]{1,32}$/;
-const NO_RESPONDERS = "NATS/1.0 503";
 const END_PAUSE_MS = 250; // between two attempts to end a FETCH: it may not wait yet, or be repeated after a reconnect
 const FETCH = "$mq9.AI.MSG.FETCH.";
 /** The subjects of the requests that can wait, with their address. */
@@ -162,7 +161,7 @@ export class Connection {
     if (/[\s*>]/.test(prefix))
       throw invalidRequest("`inboxPrefix` cannot contain white space or wildcards");
     this.#inbox = `${prefix}.${randomHex(11)}${INBOX_END}.`;
-    this.#dialer = new Dialer(servers, options);
+    this.#dialer = new Dialer(servers, options, prefix);
     this.#silenceMs = options.silenceMs ?? SILENCE_MS;
     this.#tracker = new HealthTracker(this.where, logger, options.onConnection);
   }
@@ -171,7 +170,7 @@ export class Connection {
 
   /**
    * Connect. Throws UNAVAILABLE if no server answers, FORBIDDEN if a server rejects the
-   * credentials, and INVALID_REQUEST if one cannot be read.
+   * credentials, INVALID_REQUEST if one cannot be read, and BROKER_TOO_OLD.
    */
   async open(): Promise<void> {
     await this.#dialer.credentials.checkFiles();
@@ -472,17 +471,17 @@ export class Connection {
       if (endCheck) link.ping(onPong);
     };
     try {
-      const { headers: status, data } = await attempts.wait<Reply>((resolve, reject) => {
+      const reply = await attempts.wait<Reply>((resolve, reject) => {
         this.#pending.set(token, { subject, resolve, reject, startMs: performance.now() });
         this.#watcher?.onRequest();
         if (link.hasCapacity) return write();
         attempts.setBlocked(() => `the connection to ${this.where} has no room for the request`);
         link.writeInTurn(write);
       });
-      if (status.startsWith(NO_RESPONDERS) && !data.length) {
+      if (isNoResponders(reply)) {
         throw unavailable(`${this.where} has no mq9 broker that answers on ${subject}`);
       }
-      return data;
+      return reply.data;
     } catch (failure) {
       if (link.cancelWrite(write)) {
         attempts.setBlocked();

@@ -104,7 +104,6 @@ export class Consumer implements AsyncIterable<Message> {
    */
   #isReplyMissing = false;
   #window?: Window;
-  #refusedBy = 0; // the connection whose broker has no windows
   #failure?: Mq9Error;
   #isWatched = false; // the program waits for the end, or has stopped the consumer
   #running?: Promise<void>; // ends later than the workers: when the last FETCH has its response
@@ -293,7 +292,7 @@ export class Consumer implements AsyncIterable<Message> {
       try {
         const leaseMs = windowLeaseMs;
         windowLeaseMs = undefined;
-        if (leaseMs && this.#mayUseWindow) await this.#useWindow(leaseMs);
+        if (leaseMs && !this.#options.untilEmpty) await this.#useWindow(leaseMs);
         else windowLeaseMs = await this.#fetch(count);
         backoff = new Backoff();
       } catch (failure) {
@@ -360,10 +359,6 @@ export class Consumer implements AsyncIterable<Message> {
     }
   }
 
-  get #mayUseWindow(): boolean {
-    return !this.#options.untilEmpty && this.#refusedBy !== this.client.generation;
-  }
-
   /** Whether messages may arrive while others are in flight. If not, the consumer has a window only while it is idle. */
   get #takesUnasked(): boolean {
     return this.autoAck && !this.#options.tags && !this.#inflight.needsFetch(nowS());
@@ -377,7 +372,6 @@ export class Consumer implements AsyncIterable<Message> {
    */
   async #useWindow(leaseMs: number): Promise<void> {
     const { client } = this;
-    const { generation } = client;
     const maxWaitMs = this.#options.maxWaitMs ?? WAIT_MS;
     const endS = nowS() + Math.max(maxWaitMs, WAIT_MS) / 1000;
     const options = {
@@ -395,8 +389,8 @@ export class Consumer implements AsyncIterable<Message> {
       { ...this.#options, ...options, hasMailboxLease: this.#options.ackWaitMs === undefined },
       this.#inflight,
       () => isIdle || this.#takesUnasked,
-      (messages, outcome) => {
-        this.#take(messages, leaseMs, window, outcome);
+      (message, outcome) => {
+        this.#take([message], leaseMs, window, outcome);
         if (isIdle) window.wake();
         isIdle = false;
         if (window.isClosed && this.#isStopping) void this.#returnUnhandled();
@@ -414,7 +408,6 @@ export class Consumer implements AsyncIterable<Message> {
     }
     this.#window = undefined;
     await window.close();
-    if (window.isRefused) this.#refusedBy = generation;
     // As after the lost reply of a FETCH. Later, the request would also end the leases that the keeper has renewed.
     this.#isReplyMissing = window.isLost && this.#inflight.fetchSize() > 0;
   }

@@ -27,16 +27,12 @@ export class Declarations {
     return { ...headers, "mq9-replaces": JSON.stringify(old) };
   }
 
-  /** Warn of each declaration that the reply does not confirm. */
+  /** Warn if the reply does not confirm the replacement. */
   onRegistered(reply: Fields): void {
-    const { logger } = this.client;
-    if (this.replaces && !reply.replaced) {
-      const reason = "an exclusion prevents it, or the broker is too old";
-      logger.warn(`the agent ${this.replaces} is not replaced: ${reason}`);
-    }
-    if (this.isTemporary && !reply.temporary) {
-      logger.warn("the broker is too old for a temporary agent, and will keep its card");
-    }
+    if (this.replaces && !reply.replaced)
+      this.client.logger.warn(
+        `the agent ${this.replaces} is not replaced: an exclusion prevents it`,
+      );
     this.replaces = undefined; // A later registration must not undo a rollback.
   }
 }

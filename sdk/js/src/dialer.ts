@@ -1,4 +1,4 @@
-/** Opens links: the socket, TLS, the check of the greeting, and the login. */
+/** Opens links: the socket, TLS, the check of the greeting, the login, and the check of the release. */
 
 import type { ConnectOptions } from "./connection.js";
 import { Credentials, type TlsSettings } from "./credentials.js";
@@ -8,6 +8,7 @@ import type { Link } from "./link.js";
 import { Paths } from "./paths.js";
 import { Race, type Rules } from "./race.js";
 import { describe } from "./reason.js";
+import { checkRelease } from "./release-check.js";
 import { TIMER_MAX_MS } from "./retry.js";
 import { type Server, serverAt, serverList } from "./servers.js";
 import { ConnectionEnded, loadTls, TcpSocket } from "./sockets.js";
@@ -28,6 +29,7 @@ export class Dialer {
   constructor(
     servers: string | Iterable<string>,
     private readonly options: ConnectOptions,
+    private readonly inboxPrefix: string,
   ) {
     const list = serverList(servers);
     this.#timeoutMs = Math.min(options.connectTimeoutMs ?? CONNECT_TIMEOUT_MS, TIMER_MAX_MS);
@@ -97,6 +99,7 @@ export class Dialer {
   async #logIn(link: Link): Promise<void> {
     const fields = await this.credentials.loginFields(link.info.nonce, () => !link.lost.isSet);
     await link.logIn({ name: this.options.name ?? "mq9-js", ...fields });
+    await checkRelease(link, this.inboxPrefix);
   }
 
   async #within(timeoutMs: number, link: Link, step: Promise<void>): Promise<void> {
@@ -182,9 +185,8 @@ async function openTcp(link: Link, timeoutMs: number): Promise<TcpSocket> {
 
 async function checkGreeting(link: Link): Promise<void> {
   await link.unlessLost(link.greeted.wait());
-  const { cluster = "", connect_urls: others } = link.info;
-  const isMember = cluster || others?.length; // before release 0.6, brokers have no id
-  if (link.server.cluster !== undefined && !(isMember && cluster === link.server.cluster)) {
+  const { cluster } = link.info;
+  if (link.server.cluster !== undefined && !(cluster && cluster === link.server.cluster)) {
     throw new Error("the announced address belongs to another cluster");
   }
 }

@@ -1,6 +1,5 @@
 /** Describes how a replay differs from its journal, and pauses the task. */
 
-import { RetryLater } from "./errors.js";
 import { shortReason } from "./reason.js";
 import {
   differingArguments,
@@ -12,7 +11,6 @@ import {
 import type { TaskLink } from "./task-link.js";
 import { Suspended } from "./waits.js";
 
-const RETRY_MS = 60_000; // if the broker cannot pause
 const REASONS: Record<MismatchCode, string> = {
   added: "the function makes another call than in an earlier run",
   missing: "the function no longer makes a recorded call",
@@ -68,7 +66,7 @@ export function differenceText(mismatch: Mismatch): string {
   return shortReason([reasonOf(mismatch), recorded, now].filter(Boolean).join("; "));
 }
 
-/** Throws RetryLater if the broker is too old, and the error of `Run.endAttempt`. */
+/** Throws the error of `Run.endAttempt`. */
 export async function pauseTask(link: TaskLink, mismatch: Mismatch): Promise<void> {
   if (link.endedBy) {
     link.abort(new Suspended());
@@ -86,6 +84,5 @@ export async function pauseTask(link: TaskLink, mismatch: Mismatch): Promise<voi
   };
   // The detail of these differences is the text of an error.
   const raised = mismatch.code === "raised" || mismatch.code === "type";
-  const reply = await link.sendUpdate({ pause, raised: raised && Boolean(mismatch.detail) });
-  if (!reply.journal) throw new RetryLater(RETRY_MS, differenceText(mismatch));
+  await link.sendUpdate({ pause, raised: raised && Boolean(mismatch.detail) });
 }

@@ -24,12 +24,12 @@ export async function mustHandOver(run: Run, stepName: string): Promise<boolean>
 }
 
 /**
- * Whether another worker can continue the task. True also if the broker cannot say: a hand-over
+ * Whether another worker can continue the task. True also if the broker does not reply: a hand-over
  * repeats no step.
  */
 async function hasSuccessor({ link }: Run): Promise<boolean> {
   try {
-    return (await link.readQueue()).successor ?? true;
+    return (await link.readQueue()).successor;
   } catch (failure) {
     if (!(failure instanceof Mq9Error)) throw failure;
     return true;

@@ -10,10 +10,9 @@
 
 import { Aes128Gcm, CipherSuite, DhkemP256HkdfSha256, HkdfSha256 } from "@hpke/core";
 import { sha256 } from "@noble/hashes/sha2.js";
-import { bytesToHex, concatBytes } from "@noble/hashes/utils.js";
+import { concatBytes } from "@noble/hashes/utils.js";
 import { notSealed } from "./errors.js";
 import { UNKNOWN_SENDER } from "./missing-keys.js";
-import { base64 } from "./wire.js";
 
 const PUBLIC_BYTES = 128; // two points: for signatures, and for encryption
 const ENC_BYTES = 65;
@@ -61,7 +60,7 @@ export async function publicKey(name: string, raw: Uint8Array): Promise<Key> {
   const encrypting = await crypto.subtle.importKey("raw", encryptionPoint(points), ECDH, true, []);
   return {
     name,
-    id: bytesToHex(sha256(encryptionPoint(points))).slice(0, 16),
+    id: sha256(encryptionPoint(points)).toHex().slice(0, 16),
     points,
     verifying,
     encrypting,
@@ -71,10 +70,9 @@ export async function publicKey(name: string, raw: Uint8Array): Promise<Key> {
 /** The key in a private line. Throws an error if the secret numbers do not belong to the points. */
 export async function ownKey(name: string, raw: Uint8Array): Promise<OwnKey> {
   const number = (index: number) =>
-    base64(raw.subarray(32 * index, 32 * (index + 1))).replace(
-      /[+/=]/g,
-      (char) => ({ "+": "-", "/": "_" })[char] ?? "",
-    );
+    raw
+      .subarray(32 * index, 32 * (index + 1))
+      .toBase64({ alphabet: "base64url", omitPadding: true });
   const jwk = (pair: number) => ({
     kty: "EC",
     crv: "P-256",

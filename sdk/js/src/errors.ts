@@ -227,11 +227,6 @@ export function payloadTooLarge(reason: string): RequestError {
   return new RequestError("PAYLOAD_TOO_LARGE", `payload too large: ${reason}`);
 }
 
-/** The error for a feature that an older broker ignores without an error. @internal */
-export function brokerTooOld(feature: string): RequestError {
-  return new RequestError("UNKNOWN_COMMAND", `the broker does not support ${feature}: upgrade it`);
-}
-
 /** Whether this is an error of the broker or the client with this code. @internal */
 export function isError(failure: unknown, code: string): failure is Mq9Error {
   return failure instanceof Mq9Error && failure.code === code;

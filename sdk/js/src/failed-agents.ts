@@ -8,7 +8,6 @@
  * - The function has started other agents, but nothing has succeeded except their first steps.
  */
 
-import { editionHas, KEPT_AGENT_ERRORS } from "./editions.js";
 import { type Call, recordOf } from "./replay/calls.js";
 import type { Row } from "./replay/journal.js";
 import { lastRowOf } from "./replay/machine.js";
@@ -48,7 +47,7 @@ export class FailedAgents {
   /** The calls to void. The errors of the `uncaught` ones have ended the attempt. */
   toRepeat(uncaught: Call[], rows: Row[]): Call[] {
     const isRepeated = ([call, backups]: [Call, Set<string>]) => {
-      if (!backups.size) return uncaught.includes(call) || !editionHas(KEPT_AGENT_ERRORS);
+      if (!backups.size) return uncaught.includes(call);
       const later = rows.filter((row) => row.number > lastRowOf(call).number);
       return later.every((row) => backups.has(row.name) || WITHOUT_SUCCESS.includes(row.kind));
     };

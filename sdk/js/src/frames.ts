@@ -15,6 +15,11 @@ export interface Reply {
   data: Uint8Array;
 }
 
+/** Whether the server says that nobody has subscribed to the subject of the request. */
+export function isNoResponders({ headers, data }: Reply): boolean {
+  return headers.startsWith("NATS/1.0 503") && !data.length;
+}
+
 export function joined(parts: Uint8Array[], sizeBytes: number): Uint8Array<ArrayBuffer> {
   const whole = new Uint8Array(sizeBytes);
   let offset = 0;

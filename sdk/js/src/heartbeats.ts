@@ -3,7 +3,6 @@
 import type { Agent } from "./agent.js";
 import type { CommandClient } from "./commands.js";
 import type { Consumer } from "./consumer.js";
-import { isError } from "./errors.js";
 import { randomHex } from "./wire.js";
 
 export const HEARTBEAT_MS = 10_000;
@@ -92,18 +91,16 @@ export class Heartbeats {
     const lease = this.leaseId;
     const leased = [...this.agents].filter((agent) => agent.leaseId === lease);
     if (!leased.length) return;
-    let count: number | undefined = 0; // with an older broker
+    let count: number | undefined;
     try {
       count = (
         await this.client.command("AGENT.KEEPALIVE", [], { lease }, { timeoutMs: HEARTBEAT_MS })
       ).agents;
     } catch (failure) {
-      if (!isError(failure, "UNKNOWN_COMMAND")) {
-        this.client.logger.warn(
-          `the heartbeat of ${leased.length} agents has failed: ${failure}; retrying`,
-        );
-        return;
-      }
+      this.client.logger.warn(
+        `the heartbeat of ${leased.length} agents has failed: ${failure}; retrying`,
+      );
+      return;
     }
     if (count === undefined) return; // a shard has not replied
     const running = leased.filter((agent) => this.agents.has(agent));

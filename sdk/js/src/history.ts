@@ -1,12 +1,12 @@
 /** The names, digests and values in the rows of a task. No IO. */
 
 import { sha256 } from "@noble/hashes/sha2.js";
-import { bytesToHex, concatBytes } from "@noble/hashes/utils.js";
+import { concatBytes } from "@noble/hashes/utils.js";
 import { invalidRequest } from "./errors.js";
 import { KEY_BYTES_MAX } from "./limits.js";
 import { LargeDecimal, wasFloat } from "./numbers.js";
 import { bytesOf, encodeJson, type JsonOptions, kindOf, parseJson, storedCopy } from "./values.js";
-import { base64, type Fields, fromBase64 } from "./wire.js";
+import type { Fields } from "./wire.js";
 
 const encoder = new TextEncoder();
 
@@ -32,16 +32,14 @@ export function shapeOf(json: string): string {
 /** The name of a step or a signal as the broker gets it. `sealedId` is that of the first message; empty if it is plain. */
 export function storedName(sealedId: string, name: string): string {
   if (sealedId) return hash(`${sealedId}\n${name}`).slice(0, 32);
-  return name.replace(/\p{Surrogate}/gu, "\ufffd"); // as the name returns from the broker
+  return name.toWellFormed(); // as the name returns from the broker
 }
 
 /** The SHA-256 of the joined parts, as hexadecimal digits. */
 export function hash(...parts: (string | Uint8Array)[]): string {
-  return bytesToHex(
-    sha256(
-      concatBytes(...parts.map((part) => (typeof part === "string" ? encoder.encode(part) : part))),
-    ),
-  );
+  return sha256(
+    concatBytes(...parts.map((part) => (typeof part === "string" ? encoder.encode(part) : part))),
+  ).toHex();
 }
 
 /** Throws INVALID_REQUEST unless the program has passed a name. */
@@ -59,7 +57,7 @@ export function checkName(name: unknown, call: string): void {
 /** A text that is equal for equal values, also in another process. Of a file, only its kind counts. */
 export function inputJson(value: unknown, name = "input"): string {
   const bytes = bytesOf(value);
-  if (bytes) return `"${base64(bytes)}"`;
+  if (bytes) return `"${bytes.toBase64()}"`;
   return sortedJson(
     parseJson(encodeJson(value, name, { writeFile: (file) => `"${kindOf(file)}"` })),
   );
@@ -79,11 +77,11 @@ function sortedJson(value: unknown): string {
 export function valueWith(result: unknown, name: string, options?: JsonOptions): Fields {
   const isBytes = result instanceof Uint8Array || result instanceof ArrayBuffer;
   return isBytes
-    ? { result: base64(new Uint8Array(result)), bytes: true }
+    ? { result: new Uint8Array(result).toBase64(), bytes: true }
     : { result: storedCopy(result, name, options) };
 }
 
 /** The inverse of `valueWith`. */
 export function resultIn(value: Fields): unknown {
-  return value.bytes ? fromBase64(value.result) : (value.result ?? null);
+  return value.bytes ? Uint8Array.fromBase64(value.result) : (value.result ?? null);
 }

@@ -6,7 +6,7 @@
 
 import { hmac } from "@noble/hashes/hmac.js";
 import { sha256 } from "@noble/hashes/sha2.js";
-import { bytesToHex, concatBytes, hexToBytes } from "@noble/hashes/utils.js";
+import { concatBytes } from "@noble/hashes/utils.js";
 import type { OwnKey } from "./envelope.js";
 import { TYPE } from "./values.js";
 import { type Encoded, FILES, header, OBJECT } from "./wire.js";
@@ -33,7 +33,7 @@ export function inputDigest([payload, headers]: Encoded): Uint8Array {
   if (typeof value === "string") return sha256(encoder.encode(value));
   const hasReferences = (header(headers, OBJECT) ?? header(headers, FILES)) !== undefined;
   const content = hasReferences && contentOf(value);
-  if (content) return hexToBytes(content);
+  if (content) return Uint8Array.fromHex(content);
   return sha256(encoder.encode(`json\0${canonical(value, hasReferences)}`));
 }
 
@@ -46,7 +46,7 @@ export function groupDigest(messages: Encoded[]): Uint8Array {
 
 /** A digest as the broker gets it. */
 export function digestText(digest: Uint8Array): string {
-  return bytesToHex(digest.subarray(0, DIGEST_BYTES));
+  return digest.subarray(0, DIGEST_BYTES).toHex();
 }
 
 /**

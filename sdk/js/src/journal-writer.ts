@@ -1,9 +1,8 @@
 /** Stores the rows of a run in their order: one request is in flight, with all rows that have collected. */
 
-import { isError, RequestError } from "./errors.js";
+import { RequestError } from "./errors.js";
 import { newRow, type Row } from "./replay/journal.js";
 import type { NewRow, RowExtras, StepStore } from "./step-store.js";
-import { takeMarkerRows } from "./unordered-journal.js";
 import type { Fields } from "./wire.js";
 
 const ROWS_MAX = 100; // of a request
@@ -46,39 +45,19 @@ export class JournalWriter {
   }
 
   async #send(writes: Write[]): Promise<void> {
-    const { store } = this;
-    const wasUnordered = store.hasJournal === false;
-    const sent = writes.filter(({ row }) => !wasUnordered || !needsJournal(row));
-    const [first] = sent;
+    const [first] = writes;
     if (first && this.#orphans.length)
       first.row.order = [...this.#orphans.splice(0), ...(first.row.order ?? [])];
     try {
-      if (wasUnordered) await this.#storeMarkers(writes);
-      if (first) await store.add(sent);
-      if (store.hasJournal === false) await this.#storeMarkers(writes); // after the first reply
+      if (first) await this.store.add(writes);
       for (const { resolve } of writes) resolve();
     } catch (failure) {
       if (writes.length > 1 && failure instanceof RequestError) {
         for (const each of writes) await this.#send([each]); // the error may concern one row, or their total size
-      } else if (this.#showsOlderBroker(writes, failure)) {
-        store.hasJournal = false;
-        await this.#send(writes);
       } else {
         for (const each of writes) this.#onRejected(each, failure);
       }
     }
-  }
-
-  /** For a broker that stores no order: remove it, and keep the patch markers in it. */
-  async #storeMarkers(writes: Write[]): Promise<void> {
-    for (const row of writes.flatMap((each) => takeMarkerRows(each.row)))
-      await this.store.add([{ row, extras: {} }]);
-  }
-
-  #showsOlderBroker(writes: Write[], failure: unknown): boolean {
-    const isFirstReply = this.store.hasJournal === undefined;
-    const hasNewerKind = writes.some(({ row }) => needsJournal(row));
-    return isFirstReply && hasNewerKind && isError(failure, "INVALID_REQUEST");
   }
 
   #onRejected({ row, reject }: Write, failure: unknown): void {
@@ -87,9 +66,4 @@ export class JournalWriter {
     this.#orphans.push(...(own < 0 ? events : events.slice(0, own)));
     reject(failure);
   }
-}
-
-/** Whether an older broker rejects the row. */
-function needsJournal({ kind }: Row): boolean {
-  return kind === "calls" || kind === "warning";
 }

@@ -11,7 +11,6 @@ import { invalidRequest, noKey, notSealed } from "./errors.js";
 import { decodeText, loadNode } from "./files.js";
 import { NO_OWN_KEY } from "./missing-keys.js";
 import { describe } from "./reason.js";
-import { base64, fromBase64 } from "./wire.js";
 
 /** The form of the lines in one option of `connect`. */
 interface Form<T> {
@@ -48,12 +47,12 @@ export class Keyring {
     agents: Key[],
   ) {
     for (const key of [...own, ...agents]) {
-      const { name } = this.#byPoints.get(base64(key.points)) ?? key;
+      const { name } = this.#byPoints.get(key.points.toBase64()) ?? key;
       if (name !== key.name)
         throw invalidRequest(
           `one key has two names: ${JSON.stringify(name)} and ${JSON.stringify(key.name)}`,
         );
-      this.#byPoints.set(base64(key.points), key);
+      this.#byPoints.set(key.points.toBase64(), key);
       this.byName.set(key.name, key);
     }
     if (new Set(own.map(({ name }) => name)).size > 1)
@@ -77,7 +76,7 @@ export class Keyring {
   async unseal(keyId: string, envelope: Uint8Array): ReturnType<typeof unseal> {
     const own = this.own.find(({ id }) => id === keyId);
     if (!own) throw notSealed(NO_OWN_KEY);
-    return unseal(own, (points) => this.#byPoints.get(base64(points)), envelope);
+    return unseal(own, (points) => this.#byPoints.get(points.toBase64()), envelope);
   }
 }
 
@@ -137,7 +136,7 @@ async function parseLine<T>(
     const hint = isMisplaced ? "; it has a private key, which belongs only in `key`" : "";
     throw invalidRequest(`${place} is not \`NAME ${prefix}...\` with a complete key${hint}`);
   }
-  return parse(name, fromBase64(encoded.replaceAll("-", "+").replaceAll("_", "/"))).catch(() => {
+  return parse(name, Uint8Array.fromBase64(encoded, { alphabet: "base64url" })).catch(() => {
     throw invalidRequest(`${place} has a damaged key`);
   });
 }

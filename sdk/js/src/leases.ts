@@ -31,10 +31,7 @@ export class Lease {
   window?: object;
   outcome = "";
 
-  /**
-   * `onLost` is called for each message that the program must not process any more, with the reason. Older brokers do not say how
-   * long a lease is. Then the keeper renews it at once, with a length that both know.
-   */
+  /** `onLost` is called for each message that the program must not process any more, with the reason. */
   constructor(
     readonly mailAddress: string,
     readonly groupName: string,
@@ -47,7 +44,7 @@ export class Lease {
   ) {
     this.arrivedS = startS;
     this.lengthMs = lengthMs ?? LENGTH_MS;
-    this.begin(startS, lengthMs === undefined ? 0 : generation);
+    this.begin(startS, generation);
   }
 
   /** The broker has started the lease at about `startS`. If it was much earlier, the next renewal finds out. */

@@ -24,6 +24,7 @@ export interface Info {
   client_port?: number;
   server_ip?: string;
   port?: number;
+  mq9_level?: number;
 }
 
 /** Gets the events of the link that is in use. */
@@ -47,6 +48,7 @@ export class Link implements SocketListener {
   cause?: unknown;
   #parser = new FrameParser();
   #hasSentLogin = false;
+  #onOwnReply?: (reply: Reply) => void; // see `request`
   #output: Uint8Array[] = [];
   #outputBytes = 0;
   readonly #waitingWrites = new Set<() => void>(); // in their order
@@ -83,7 +85,18 @@ export class Link implements SocketListener {
     await this.unlessLost(new Promise<void>((resolve) => this.ping(resolve)));
   }
 
-  /** A link has one subscription. */
+  /** Send one request on a link that is not in use yet. Any `-ERR` ends the link. */
+  async request(subject: string, inbox: string, payload: Uint8Array): Promise<Reply> {
+    const { promise, resolve } = Promise.withResolvers<Reply>();
+    this.#onOwnReply = resolve;
+    this.#writeLine(`SUB ${inbox} 0`);
+    this.publish(subject, inbox, payload);
+    const reply = await this.unlessLost(promise);
+    this.#writeLine("UNSUB 0");
+    return reply;
+  }
+
+  /** A link in use has one subscription. */
   subscribe(subject: string, listener: LinkListener): void {
     this.listener = listener;
     this.#writeLine(`SUB ${subject} 1`);
@@ -192,7 +205,8 @@ export class Link implements SocketListener {
     try {
       for (const frame of this.#parser.feed(data)) {
         if (typeof frame === "string") this.#onLine(frame);
-        else this.listener?.onReply(frame);
+        else if (this.listener) this.listener.onReply(frame);
+        else this.#onOwnReply?.(frame);
       }
     } catch (failure) {
       this.abort(failure);

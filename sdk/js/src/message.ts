@@ -51,7 +51,7 @@ export interface ContextMessage {
   timeMs: number;
   /** The address to which it was sent. */
   to: string;
-  /** Who speaks: `caller`, `agent` or `note`. Empty if an older broker has selected it. */
+  /** Who speaks: `caller`, `agent` or `note`. Empty if an earlier release has stored the context. */
   role: string;
   text: string;
   /** Whether `text` is only a part of the message. */

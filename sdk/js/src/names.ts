@@ -85,15 +85,13 @@ export class Names {
 
   /** A text that is no name stays as it is: the request that uses it has the better error. */
   async #resolve(text: string, timeoutMs?: number): Promise<string> {
-    let address = text;
+    let address: string;
     try {
       address = (await this.ask(text, { timeoutMs })) || text;
     } catch (failure) {
       if (!(failure instanceof RequestError)) throw failure;
-      if (failure.code !== "UNKNOWN_COMMAND") return text;
+      return text;
     }
-    // An older broker looks for a local agent with this name, which must not get remote mail.
-    if (text.includes("@") && !address.includes("@")) address = text;
     if (this.#addresses.size >= NAMES_MAX)
       this.#addresses.delete(this.#addresses.keys().next().value as string);
     this.#addresses.set(text, address);

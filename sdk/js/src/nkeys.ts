@@ -5,7 +5,6 @@
  */
 
 import { ed25519 } from "@noble/curves/ed25519.js";
-import { base64 } from "./wire.js";
 
 const ALPHABET = "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 const USER_PREFIX = ALPHABET.indexOf("U") << 3;
@@ -28,7 +27,7 @@ export function nkeyAuthenticator(seed: string, jwt?: string): Authenticator | u
     .map((digit) => ALPHABET[digit])
     .join("");
   return (nonce) => {
-    const sig = nonce ? base64(ed25519.sign(new TextEncoder().encode(nonce), key)) : "";
+    const sig = nonce ? ed25519.sign(new TextEncoder().encode(nonce), key).toBase64() : "";
     return { jwt, nkey, sig };
   };
 }

@@ -2,7 +2,9 @@
 
 import { variable } from "./files.js";
 
-const LARGE_NUMBER = /^(-?\d{16,})(?:\.(\d+))?(\t)?$/; // a float has every integer with fewer digits
+const LARGE_NUMBER = /^(-?\d{16,})(?:\.(\d+))?$/; // a float has every integer with fewer digits
+// A string in JSON cannot contain a tab, so this finds only numbers.
+const MARKED_INTEGER = /(?<![\d.eE+-])-?\d{16,}(?=\t(?:[,\]}]|$))/g;
 
 /**
  * Follows a large float whose digits alone would arrive as a BigInt. Other readers of JSON skip it,
@@ -31,15 +33,26 @@ export class LargeDecimal extends Number {
   }
 }
 
+/**
+ * Gives each float with a FLOAT_MARK an exponent, so that its token is no integer. A reviver gets
+ * the token without the white space behind it.
+ */
+export function withVisibleMarks(json: string): string {
+  if (!json.includes(FLOAT_MARK)) return json;
+  return json.replace(MARKED_INTEGER, (digits) =>
+    fitsFloat(BigInt(digits)) ? `${digits}e0` : digits,
+  );
+}
+
 /** The value of a JSON token if a float would change it. Undefined for all other tokens. */
 export function largeNumberIn(token: string): bigint | LargeDecimal | undefined {
-  const [, whole, fraction, mark] = LARGE_NUMBER.exec(token) ?? [];
+  const [, whole, fraction] = LARGE_NUMBER.exec(token) ?? [];
   if (whole === undefined) return undefined;
   const printed = String(Number(token));
   if (fraction === undefined) {
     const integer = BigInt(whole);
     if (!fitsFloat(integer)) return integer;
-    if (printed === whole || mark === FLOAT_MARK) return undefined;
+    if (printed === whole) return undefined;
     if (mustBeExact()) return integer;
     warnIfRounded(whole);
     return undefined;

@@ -6,19 +6,16 @@
  */
 
 import { sha256 } from "@noble/hashes/sha2.js";
-import { bytesToHex } from "@noble/hashes/utils.js";
 import { Attachment, type Content, type FileSource, partsOf } from "./content.js";
-import { isError, payloadTooLarge, StorageError } from "./errors.js";
+import { payloadTooLarge, StorageError } from "./errors.js";
 import { publicAddress } from "./mailbox.js";
 import type { Message } from "./message.js";
 import type { Names } from "./names.js";
 import { LargeDecimal } from "./numbers.js";
 import type { CallOptions } from "./retry.js";
 import {
-  base64,
   FILES,
   type Fields,
-  fromBase64,
   header,
   jsonBody,
   OBJECT,
@@ -214,7 +211,7 @@ export class Objects {
         jsonBody({ id: reference.id, part }),
         options,
       );
-      return fromBase64(reply.data ?? "");
+      return Uint8Array.fromBase64(reply.data ?? "");
     };
     return {
       size: reference.size,
@@ -310,29 +307,22 @@ async function upload(
   const running: Promise<unknown>[] = [];
   let size = 0;
   let count = 0;
-  try {
-    for await (const part of parts) {
-      size += part.length;
-      if (size > OBJECT_BYTES_MAX)
-        throw payloadTooLarge(`a file can have up to ${OBJECT_BYTES_MAX} bytes`);
-      hash.update(part);
-      const data = key
-        ? new Uint8Array(await crypto.subtle.encrypt(cipherOf(count), key, part))
-        : part;
-      const followsFirstPart = count === 1;
-      if (followsFirstPart || running.length === PARTS_IN_FLIGHT) await running.shift();
-      running.push(handled(put(data, { ...headers, "mq9-part": String(count) })));
-      count += 1;
-    }
-    await Promise.all(running);
-  } catch (failure) {
-    if (!isError(failure, "UNKNOWN_COMMAND")) throw failure;
-    throw payloadTooLarge(
-      "the content exceeds max_payload, and this broker cannot store it in parts: upgrade the broker",
-    );
+  for await (const part of parts) {
+    size += part.length;
+    if (size > OBJECT_BYTES_MAX)
+      throw payloadTooLarge(`a file can have up to ${OBJECT_BYTES_MAX} bytes`);
+    hash.update(part);
+    const data = key
+      ? new Uint8Array(await crypto.subtle.encrypt(cipherOf(count), key, part))
+      : part;
+    const followsFirstPart = count === 1;
+    if (followsFirstPart || running.length === PARTS_IN_FLIGHT) await running.shift();
+    running.push(handled(put(data, { ...headers, "mq9-part": String(count) })));
+    count += 1;
   }
-  const digest = bytesToHex(hash.digest());
-  return { id, size, parts: count, sha256: digest, key: secret && base64(secret) };
+  await Promise.all(running);
+  const digest = hash.digest().toHex();
+  return { id, size, parts: count, sha256: digest, key: secret?.toBase64() };
 }
 
 // --- Downloading --------------------------------------------------------------------------------------------------
@@ -343,7 +333,7 @@ async function* download(
 ): AsyncGenerator<Uint8Array, void, void> {
   const key =
     reference.key &&
-    (await crypto.subtle.importKey("raw", fromBase64(reference.key), "AES-GCM", false, [
+    (await crypto.subtle.importKey("raw", Uint8Array.fromBase64(reference.key), "AES-GCM", false, [
       "decrypt",
     ]));
   const hash = sha256.create();
@@ -364,7 +354,7 @@ async function* download(
   }
   if (size < reference.size)
     throw corrupted(`it has ${size} bytes, and its reference says ${reference.size}`);
-  if (bytesToHex(hash.digest()) !== reference.sha256)
+  if (hash.digest().toHex() !== reference.sha256)
     throw corrupted("its SHA-256 differs from that of its reference");
 }
 

@@ -1,17 +1,14 @@
 /** Reads stored messages with QUERY, page after page. */
 
 import type { CommandClient, QueryOptions } from "./commands.js";
-import { invalidRequest } from "./errors.js";
 import type { Address, Message } from "./message.js";
 import { type Fields, listedTags, messageFrom, replyFields } from "./wire.js";
 
 const LIMIT_DEFAULT = 100;
 /** The messages of one reply. @internal */
 export const MESSAGES_MAX = 1000;
-// A broker up to 0.8 has searched at least so many ids when it stops without a result.
-const IDS_OF_EMPTY_PAGE = 50_000;
 
-/** The reply to a QUERY. Brokers up to 0.8 send only the messages. @internal */
+/** The reply to a QUERY. @internal */
 export interface MessagePage {
   messages: Message[];
   /** The first id of the next page; absent at the end of the mailbox. */
@@ -64,23 +61,13 @@ export async function* allMessages(
       yield message;
       if (++count === options.limit) return;
     }
-    if (pages.fromId > lastId || options.key) return; // A key has at most one message.
-    if (pages.isStalled) {
-      if (!(await pages.hasLaterMessage())) return;
-      pages.skipEmptyPage();
-    }
+    if (!page.next || page.next > lastId) return;
   }
 }
 
 /** The pages of a query. All matching messages before `fromId` have been read. @internal */
 export class QueryPages {
   fromId: number;
-  /**
-   * The last page has not moved `fromId`. An older broker gives the same reply at the end of the
-   * mailbox as at the limit of its search.
-   */
-  isStalled = false;
-  #ignoresFromId = false;
   readonly #client: CommandClient;
   readonly #address: Address;
   readonly #query: QueryOptions;
@@ -98,29 +85,7 @@ export class QueryPages {
     const { fromId } = this;
     const paging = { paged: true, end_id: endId };
     const page = await this.#client.queryPage(this.#address, { ...this.#query, fromId }, paging);
-    const messages = page.messages.filter(({ msgId }) => msgId >= fromId);
-    const lastId = page.lastMsgId ?? messages.at(-1)?.msgId ?? 0;
-    this.#ignoresFromId = messages.length < page.messages.length;
-    this.fromId = page.next ?? Math.max(fromId, lastId + 1);
-    this.isStalled = this.fromId === fromId;
-    return { ...page, messages };
-  }
-
-  /** Whether a message with the tags follows. Unlike QUERY, FETCH searches to the end. */
-  async hasLaterMessage(): Promise<boolean> {
-    const { messages } = await this.#client.fetchLeased(this.#address, {
-      ...this.#query,
-      deliver: "from_id",
-      fromId: this.fromId,
-      numMsgs: 1,
-      maxWaitMs: 0,
-    });
-    return messages.length > 0;
-  }
-
-  /** Move behind the ids that a stalled page has certainly covered. */
-  skipEmptyPage(): void {
-    if (this.#ignoresFromId) throw invalidRequest("reading further needs a broker of 0.2 or later");
-    this.fromId += IDS_OF_EMPTY_PAGE;
+    this.fromId = page.next ?? Math.max(fromId, (page.lastMsgId ?? 0) + 1);
+    return page;
   }
 }

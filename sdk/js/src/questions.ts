@@ -99,7 +99,7 @@ export function checkType(type: AskOptions["type"]): void {
     throw invalidRequest(`\`type\` must be one of ${Object.keys(TYPES).join(", ")}`);
 }
 
-/** The broker checks this too, unless the task is sealed or the broker is older. */
+/** The broker checks this too, unless the task is sealed. */
 export function fits(answer: unknown, { choices, type }: AskOptions): boolean {
   return (
     (!type || TYPES[type](answer)) &&

@@ -3,8 +3,8 @@
  *
  * A call has one deadline. Until then, the client retries an attempt that fails because the broker cannot answer at the
  * moment (`UnavailableError`). All other errors go to the caller at once. Retries are safe: SEND has an `mq9-msg-id`, and
- * other changes have an `mq9-request-id`. Brokers before 0.10 ignore the latter, so `responsesLost`
- * marks the cases in which the caller cannot know the effect of an earlier attempt.
+ * other changes have an `mq9-request-id`. A broker remembers such an id only for a limited time, so
+ * `responsesLost` marks the cases in which an earlier attempt may have had an effect.
  *
  * The clock of a call stops while its link is congested: see link-watcher.ts. Its signal does not.
  */

@@ -94,7 +94,7 @@ function wordsOf({ description }: Capability): string {
   return description.trim().replace(/\s+/g, " ");
 }
 
-/** The filter, with only what the program has set: older brokers reject the newer fields. */
+/** The filter, with only what the program has set. */
 function filterOf({ filter }: Capability) {
   const minConfidence = filter.minConfidence ?? undefined;
   if (

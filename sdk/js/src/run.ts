@@ -483,7 +483,7 @@ export class Run {
     this.dispatcher.forgetErrors();
     this.failedAgents = new FailedAgents();
     const [floor] = await Promise.all([marked, this.flush()]);
-    return floor || lastNumber(); // an older broker stores no mark
+    return floor || lastNumber(); // a run that is not durable stores no mark
   }
 
   // --- Time -----------------------------------------------------------------------------------------------------

@@ -520,7 +520,7 @@ export class RunningTask {
     const stored = this.#stored;
     // The code after a `save` in a step is the rest of this step, so the journal must stay.
     const floor = run.step ? stored.floor : await run.cutJournal();
-    const mayFree = stored.isRead && store.hasJournal && !run.step;
+    const mayFree = stored.isRead && !run.step;
     const replaced = mayFree
       ? store.rows.filter((row) => row.number < floor && !this.#sent?.prologue.has(row))
       : [];
@@ -1118,11 +1118,7 @@ export class RunningTask {
 
   /** A run stays in memory only if its function cannot tell: nothing in it goes on, or watches for its end. */
   #mayPark({ store, branches }: Run): boolean {
-    const isWorthIt =
-      this.#place.mayPark &&
-      store.hasJournal &&
-      store.rows.length >= PARK_ROWS_MIN &&
-      !this.#cleanupOf;
+    const isWorthIt = this.#place.mayPark && store.rows.length >= PARK_ROWS_MIN && !this.#cleanupOf;
     return Boolean(isWorthIt) && branches.isBusy === false && !this.#usesSignal;
   }
 }

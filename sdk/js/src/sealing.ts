@@ -6,7 +6,6 @@
  */
 
 import { sha256 } from "@noble/hashes/sha2.js";
-import { bytesToHex } from "@noble/hashes/utils.js";
 import type { ConnectOptions, Logger } from "./connection.js";
 import type { Key, OwnKey } from "./envelope.js";
 import { invalidRequest, Mq9Error, noKey, notSealed } from "./errors.js";
@@ -18,11 +17,9 @@ import { NO_KEYS } from "./missing-keys.js";
 import { parseReference, referenceFields } from "./objects.js";
 import { parseJson, TYPE } from "./values.js";
 import {
-  base64,
   CONTEXT,
   type Encoded,
   FILES,
-  fromBase64,
   header,
   OBJECT,
   randomHex,
@@ -89,7 +86,7 @@ export function splitRoot(root = ""): { id: string; caller: string } {
 
 /** The id of an envelope. A caller that submits again with the same `msgId` gets the same one, as it gets the same task. */
 export function newId(msgId?: string): string {
-  return msgId ? bytesToHex(sha256(encoder.encode(msgId))).slice(0, 32) : randomHex(16);
+  return msgId ? sha256(encoder.encode(msgId)).toHex().slice(0, 32) : randomHex(16);
 }
 
 /** What a head contains of an address: neither the owner token nor the cluster, whose name a reader does not know. */
@@ -296,7 +293,7 @@ export class Sealer {
   /** A result, an event or a snapshot as the broker gets it. */
   async sealValue(name: string, head: Head, json: string): Promise<object> {
     const [label, envelope] = await this.#seal(name, head, encoder.encode(json));
-    return { [VALUE]: `${label} ${base64(envelope)}` };
+    return { [VALUE]: `${label} ${envelope.toBase64()}` };
   }
 
   /** The value, if `task.agent` has sealed it as this kind for this task. An empty `task.id` is any task at the address. */
@@ -327,7 +324,7 @@ export class Sealer {
     try {
       const { body, ...envelope } = await this.#open(
         text.slice(0, end),
-        fromBase64(text.slice(end + 1)),
+        Uint8Array.fromBase64(text.slice(end + 1)),
       );
       return { value: parseJson(decoder.decode(body)), ...envelope };
     } catch (failure) {

@@ -17,7 +17,7 @@ import { StandIn, type StoredTask } from "./stand-in.js";
 import type { StepFunction } from "./steps.js";
 import { asciiJson, decodePayload, jsonCopy, printedJson } from "./values.js";
 import { pause, Suspended } from "./waits.js";
-import { base64, encodeMessage, type Fields, fromBase64, messageFrom } from "./wire.js";
+import { encodeMessage, type Fields, messageFrom } from "./wire.js";
 import type { WorkFunction } from "./workers.js";
 
 const ADDRESS = "simulation";
@@ -171,7 +171,7 @@ export class Simulation {
         msg_id: attempt,
         task: `${ADDRESS}/${name}`,
         headers: all,
-        payload: base64(raw),
+        payload: raw.toBase64(),
       });
       if (this.#scriptError) throw this.#scriptError;
       const { state, wait, pause } = broker.lastUpdate;
@@ -390,7 +390,7 @@ function sentValue({ to, payload, encoding, headers }: Fields): {
   return {
     address: to || headers[CAPABILITY],
     value: decodePayload(
-      encoding ? fromBase64(payload) : new TextEncoder().encode(payload),
+      encoding ? Uint8Array.fromBase64(payload) : new TextEncoder().encode(payload),
       headers,
     ),
   };

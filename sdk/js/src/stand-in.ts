@@ -4,11 +4,10 @@ import { addressOf } from "./agent-names.js";
 import { CommandClient, type CommandOptions } from "./commands.js";
 import { Names } from "./names.js";
 import { Objects } from "./objects.js";
-import { FORMAT } from "./replay/journal.js";
 import { CAPABILITY } from "./routing.js";
 import { jsonCopy, parseJson, storedCopy } from "./values.js";
 import { pause, SETTLE_MS, Suspended } from "./waits.js";
-import { base64, type Fields, OBJECT } from "./wire.js";
+import { type Fields, OBJECT } from "./wire.js";
 
 const PAYLOAD_BYTES_MAX = 64 * 1024 * 1024;
 
@@ -127,7 +126,7 @@ export class StandIn extends CommandClient {
       case "TASK.SUBMIT":
         return this.#submit(task, fields);
       case "TASK.STEPS":
-        return { steps: task.rows, journal: FORMAT };
+        return { steps: task.rows };
       case "TASK.SIGNALS":
         if (fields.max_wait_ms) await pause(fields.max_wait_ms, signal);
         return {
@@ -157,11 +156,11 @@ export class StandIn extends CommandClient {
     if ("snapshot" in fields) task.snapshot = fields.snapshot;
     if (state || wait || fields.pause) this.lastUpdate = fields;
     else if ("event" in fields) this.events.push(fields.event);
-    return { last_step: task.rows.length, journal: FORMAT };
+    return { last_step: task.rows.length };
   }
 
   async #submit({ rows }: StoredTask, { key, sends: [item] }: Fields): Promise<Fields> {
-    const task = base64(new TextEncoder().encode(key)).replaceAll("/", "-");
+    const task = new TextEncoder().encode(key).toBase64().replaceAll("/", "-");
     const address = item.to || addressOf(item.headers[CAPABILITY] ?? "");
     const id = `${address}/${task}`;
     const duplicate = this.#children.has(id);
@@ -187,7 +186,7 @@ export class StandIn extends CommandClient {
   /** OBJECT.PUT has headers, and OBJECT.GET has none. */
   #onPart(payload: Uint8Array, headers?: Record<string, string>): Fields {
     if (headers) {
-      this.#objectParts.set(`${headers[OBJECT]} ${headers["mq9-part"]}`, base64(payload));
+      this.#objectParts.set(`${headers[OBJECT]} ${headers["mq9-part"]}`, payload.toBase64());
       return {};
     }
     const { id, part } = parseJson(new TextDecoder().decode(payload));

@@ -1,7 +1,7 @@
 /** Reads and stores the rows of a task: large values are objects, and those of a sealed task are sealed for this agent. */
 
-import { notSealed, payloadTooLarge, TaskFailed } from "./errors.js";
-import { FORMAT, newRow, type Row } from "./replay/journal.js";
+import { notSealed, payloadTooLarge } from "./errors.js";
+import { newRow, type Row } from "./replay/journal.js";
 import { newHead, newId } from "./sealing.js";
 import type { SendItems } from "./sends.js";
 import type { TaskLink } from "./task-link.js";
@@ -38,8 +38,8 @@ export class StepStore {
   retriedAt = 0;
   /** The rows that the broker has, in their order. */
   rows: Row[] = [];
-  /** Whether the broker stores the order of calls; undefined before its first reply. */
-  hasJournal?: boolean;
+  /** Whether this run has loaded or stored rows, and so knows the time of the broker. */
+  hasJournal = false;
   #offsetMs = Date.now() - performance.now();
 
   /** `isEarlierTask`: its sealed rows belong to another first message of the same caller. */
@@ -73,13 +73,13 @@ export class StepStore {
     this.retriedAt = reply.retried_at ?? 0;
     this.hasCorrectedInput = Boolean(reply.corrected);
     this.correctedAt = reply.corrected_at ?? 0;
-    this.hasJournal = reply.journal >= FORMAT;
+    this.hasJournal = true;
     this.rows = rows;
     this.onReply(reply);
     // The broker must not be able to change the order.
     if (this.link.seal && !this.isEarlierTask)
       for (const row of rows) if (row.order) row.plain = await this.value(row);
-    discardIncompleteOrder(rows, !this.hasJournal);
+    discardIncompleteOrder(rows);
     restoreMarkers(rows);
     return rows;
   }
@@ -159,9 +159,7 @@ export class StepStore {
       { steps, sends: sends.length ? await Promise.all(sends) : undefined },
       headers,
     );
-    if (!reply.last_step)
-      throw new TaskFailed("the broker cannot store steps: upgrade it, and then retry the task");
-    this.hasJournal = Boolean(reply.journal);
+    this.hasJournal = true;
     this.onReply(reply);
     for (const [index, { row, extras }] of rows.entries()) {
       row.number = reply.last_step - rows.length + 1 + index;

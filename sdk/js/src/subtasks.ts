@@ -217,7 +217,7 @@ export class Subtasks {
     });
   }
 
-  /** The row that reserves a number for a subtask. With an older broker, ids can repeat. */
+  /** The row that reserves a number for a subtask. In a journal of format 1, ids can repeat. */
   #reservation(began: Began): Row {
     this.#lastNumber = Math.max(this.#lastNumber + 1, began.id);
     return newRow("subtask", began, { ref: this.#lastNumber });

@@ -98,15 +98,9 @@ class Tail {
       if (message.task) message.task = `${message.mailAddress}/${message.task}`;
     }
     this.#isBehind = next !== undefined;
-    const last = fetched.at(-1);
-    if (pages.isStalled && last) {
-      pages.skipEmptyPage();
-      pages.fromId = Math.min(pages.fromId, last.msgId + 1);
-    }
     const ids = new Set(messages.map(({ msgId }) => msgId));
     messages.push(...fetched.filter(({ msgId }) => msgId < pages.fromId && !ids.has(msgId)));
-    // After a stalled page without messages, the start time can still be ahead.
-    if (messages.length || !pages.isStalled) this.#moveTo(pages.fromId);
+    this.#moveTo(pages.fromId);
     return messages.sort(byId);
   }
 

@@ -84,7 +84,7 @@ export class TaskGroup {
     options: { follow?: boolean; signal?: AbortSignal } = {},
   ): AsyncGenerator<GroupTask, void, void> {
     const { follow = true, signal } = options;
-    // No end of a task ends the wait. The first request does not wait, so that an older broker is an error at once.
+    // No end of a task ends the wait. The first request lists the questions that are open already.
     const fields = {
       after: TASKS_MAX,
       questions_after: 0,
@@ -99,8 +99,6 @@ export class TaskGroup {
         Number.POSITIVE_INFINITY,
         () => this.#command("TASKGROUP.GET", fields, { signal }),
       );
-      if (!reply.questions)
-        throw invalidRequest("the broker lists no questions, and must be upgraded");
       for (const item of reply.questions) {
         const task = this.#task(item) as GroupTask;
         const isOpen = item.question

@@ -193,9 +193,7 @@ export class TaskLink {
       const json = new TextEncoder().encode(encodeJson(body.snapshot ?? null, "snapshot"));
       if (json.length <= REFERENCE_BYTES) throw failure;
       const [snapshot, headers] = await this.uploadJson(json);
-      await this.sendUpdate({ ...body, snapshot }, headers).catch((refusal) => {
-        throw isError(refusal, "INVALID_REQUEST") ? failure : refusal; // an older broker accepts an object only for a result
-      });
+      await this.sendUpdate({ ...body, snapshot }, headers);
     }
   }
 

@@ -1,7 +1,7 @@
 /** Lists, counts and changes the tasks of a mailbox by a filter. The broker has the logic, and this file follows its cursors. */
 
 import type { CommandClient } from "./commands.js";
-import { brokerTooOld, invalidRequest, RequestError } from "./errors.js";
+import { invalidRequest } from "./errors.js";
 import { type Address, publicAddress } from "./message.js";
 import type { CallOptions } from "./retry.js";
 import { type TaskPage, type TaskState, taskStatus } from "./task.js";
@@ -11,7 +11,6 @@ import { pause } from "./waits.js";
 import type { Fields } from "./wire.js";
 import { listedTags } from "./wire.js";
 
-const NEWER_FILTERS = ["msg_id", "tags", "waiting", "error", "error_group"]; // a broker before 0.7 ignores them
 const FILTERS = [
   "state",
   "session",
@@ -104,14 +103,6 @@ export async function listTasks(
       { timeoutMs, signal },
     ),
   );
-  const newer = NEWER_FILTERS.find((name) => filter[name] !== undefined);
-  if (newer && !reply.filtered) throw brokerTooOld(`the filter ${newer}`);
-  // A broker of release 0.7 ignores this filter, and reports no warnings.
-  if (filter.warnings && reply.tasks.some((task: Fields) => task.warnings === undefined))
-    throw new RequestError(
-      "UNKNOWN_COMMAND",
-      "the filter `warnings` is not supported: upgrade the broker",
-    );
   const address = publicAddress(client.names.known(mailAddress));
   return {
     tasks: reply.tasks.map((task: Fields) => taskStatus(`${address}/${task.task}`, task)),

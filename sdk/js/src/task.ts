@@ -1,13 +1,6 @@
 /** A task as its caller sees it: the caller can disconnect, and any client can continue with the id of the task. */
 
-import {
-  ANSWERS_PROBE,
-  type Answered,
-  answeredFrom,
-  ON_BEHALF_OF,
-  RECORD_KEY,
-  UNSEEN,
-} from "./answer-records.js";
+import { type Answered, answeredFrom, ON_BEHALF_OF, RECORD_KEY, UNSEEN } from "./answer-records.js";
 import type { CommandClient, CommandOptions } from "./commands.js";
 import {
   type Content,
@@ -20,7 +13,6 @@ import {
 } from "./content.js";
 import {
   invalidRequest,
-  isError,
   NotFound,
   noKey,
   notSealed,
@@ -28,7 +20,6 @@ import {
   TaskChanged,
   TaskEnded,
   UnavailableError,
-  unavailable,
 } from "./errors.js";
 import { taskFailure } from "./failures.js";
 import { checkName, resultIn, storedName } from "./history.js";
@@ -716,9 +707,7 @@ export class Task {
     const { onBehalfOf } = options;
     if (onBehalfOf !== undefined && typeof onBehalfOf !== "string")
       throw invalidRequest("`onBehalfOf` must be the name of a person");
-    const reply = await this.#get(onBehalfOf ? ANSWERS_PROBE : { limit: 0 }, options);
-    if (onBehalfOf && !reply.answers)
-      throw unavailable("answers on behalf of a person need the newest release on all brokers");
+    const reply = await this.#get({ limit: 0 }, options);
     const { state, generation, question_id: openSince } = reply;
     let id = given || this.#subtaskQuestion;
     const mayBeForSubtask = !id && state === "working" && !openSince && !this.#knowsOwnQuestion;
@@ -780,10 +769,7 @@ export class Task {
   }
 
   async #onlyQuestionOfSubtask(options: CallOptions): Promise<string | undefined> {
-    const nodes = await this.tree(options).catch((failure) => {
-      if (isError(failure, "UNKNOWN_COMMAND") || isError(failure, "INVALID_REQUEST")) return []; // the broker has no subtasks
-      throw failure;
-    });
+    const nodes = await this.tree(options);
     const ids = nodes.slice(1).flatMap(({ question }) => question?.id ?? []);
     if (ids.length <= 1) return ids[0];
     throw invalidRequest(

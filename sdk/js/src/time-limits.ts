@@ -16,7 +16,7 @@ export const EARLIER_S = 1;
 
 /** How long this attempt may take; infinite without a limit. */
 export function timeLimitS(message: Message): number {
-  const limitS = Number(header(message.headers, ATTEMPT_TIMEOUT)); // an older broker delivers any text of the sender
+  const limitS = Number(header(message.headers, ATTEMPT_TIMEOUT)); // a message that an earlier release has stored can have any text
   return limitS > 0 ? limitS : Number.POSITIVE_INFINITY;
 }
 

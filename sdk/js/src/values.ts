@@ -14,7 +14,13 @@
 import { invalidRequest, type RequestError } from "./errors.js";
 import { hiddenDataOf, warnOfHiddenData } from "./hidden-data.js";
 import { Mailbox } from "./mailbox.js";
-import { FLOAT_MARK, LargeDecimal, largeNumberIn, mustBeExact } from "./numbers.js";
+import {
+  FLOAT_MARK,
+  LargeDecimal,
+  largeNumberIn,
+  mustBeExact,
+  withVisibleMarks,
+} from "./numbers.js";
 
 /**
  * A value whose type the program has not stated, as it can with `task.result<Invoice>()`.
@@ -115,34 +121,22 @@ export function kindOf(value: unknown): string {
 
 // --- JSON ---------------------------------------------------------------------------------------------------------
 
-const LONG_NUMBER = /\d{16}/;
-// The token of an integer includes its FLOAT_MARK.
-const STRING_OR_NUMBER =
-  /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d+(?:\t(?=[,\]}]|$)|(?:\.\d+)?(?:[eE][+-]?\d+)?)/g;
-const MARK = `mq9-integer-${Math.random()}:`;
+const LONG_NUMBER = /(?<![\d.])\d{16}/;
 
 /** Parse JSON as `JSON.parse` does, but large numbers keep their digits. */
 // biome-ignore lint/suspicious/noExplicitAny: like JSON.parse
 export function parseJson(text: string): any {
-  const value = JSON.parse(text);
-  if (!LONG_NUMBER.test(text)) return value;
-  const marked = text.replace(STRING_OR_NUMBER, (token) =>
-    largeNumberIn(token) === undefined ? token : `"${MARK}${token.trimEnd()}"`,
-  );
-  if (marked === text) return value;
-  return JSON.parse(marked, (_, item) =>
-    typeof item === "string" && item.startsWith(MARK)
-      ? largeNumberIn(item.slice(MARK.length))
-      : item,
+  if (!LONG_NUMBER.test(text)) return JSON.parse(text);
+  return JSON.parse(withVisibleMarks(text), (_, item, context?: { source?: string }) =>
+    typeof item === "number" ? (largeNumberIn(context?.source ?? "") ?? item) : item,
   );
 }
 
 /** The text that `JSON.stringify` gives, but a large number has all its digits. */
 export function printedJson(value: unknown): string {
-  const marked = JSON.stringify(value, (_, item) =>
-    typeof item === "bigint" || item instanceof LargeDecimal ? `${MARK}${item}` : item,
+  return JSON.stringify(value, (_, item) =>
+    typeof item === "bigint" || item instanceof LargeDecimal ? JSON.rawJSON(String(item)) : item,
   );
-  return marked?.replace(new RegExp(`"${MARK}([^"]*)"`, "g"), "$1");
 }
 
 /** A value that is encoded already. */
@@ -334,7 +328,7 @@ function isLarge(value: number): boolean {
 
 /** A JSON string. Half of a character, for example of an emoji that `slice` has cut, becomes U+FFFD, as in all text that is sent. */
 function text(value: string): string {
-  return JSON.stringify(value.replace(/\p{Surrogate}/gu, "\ufffd"));
+  return JSON.stringify(value.toWellFormed());
 }
 
 /** Whether two values from JSON are equal. The order of fields has no meaning. */

@@ -8,9 +8,6 @@ const INSPECT = Symbol.for("nodejs.util.inspect.custom"); // what `console.log` 
 /** Why the broker calls a webhook. */
 export type WebhookEvent = "mailbox.work_waiting" | "task.question_asked";
 
-/** The only event of older brokers. @internal */
-export const DEFAULT_EVENT = "mailbox.work_waiting";
-
 /** The options of `Client.webhookSet`. */
 export interface WebhookOptions extends CallOptions {
   /** Without it, the mailbox keeps its secret, or gets a new one. */

@@ -11,31 +11,27 @@
  *     the workers have become slow           it shrinks: other members of the group can have the messages
  *
  * A consumer whose messages must not arrive unasked has a window only while it is idle.
- *
- * A broker of an earlier release replies to the request once, as to an ordinary FETCH, or with an error.
  */
 
 import type { CommandClient, FetchOptions } from "./commands.js";
 import type { OpenRequest } from "./connection.js";
-import { isError, Mq9Error } from "./errors.js";
+import { Mq9Error } from "./errors.js";
 import type { Reply } from "./frames.js";
 import type { InflightMessages } from "./inflight.js";
 import type { Message } from "./message.js";
 import { Event, ResponseLost } from "./retry.js";
-import { fetchBody, jsonMessages, streamedMessage } from "./wire.js";
+import { fetchBody, replyFields, streamedMessage } from "./wire.js";
 
 export const FETCH_MESSAGES_MAX = 1000;
 const BEYOND_WORKERS = 16; // messages that the window holds while all workers are busy, so that they never wait for the network
 const CLOSE_TIMEOUT_MS = 2000;
 const END = "NATS/1.0 204";
 
-/** Gets the messages of one lease. `outcome` is the subject that acknowledges the only message, or empty. */
-type Take = (messages: Message[], outcome: string) => void;
+/** Gets a message. `outcome` is the subject that acknowledges it. */
+type Take = (message: Message, outcome: string) => void;
 
 /** One window, from its first request to its end. */
 export class Window {
-  /** The broker knows no windows. */
-  isRefused = false;
   /** The connection broke, perhaps while a message was on its way. */
   isLost = false;
   /** `close` has returned. Messages can still arrive from a cluster, or from a broker that is very slow. */
@@ -120,7 +116,7 @@ export class Window {
   /** Get no more messages. All that were on their way have arrived when this method returns. */
   async close(): Promise<void> {
     // Also after the last reply, because a request that was on its way may have opened the window again.
-    if (this.#size && !this.isRefused) {
+    if (this.#size) {
       this.#resize(0);
       await this.#ended.wait(CLOSE_TIMEOUT_MS);
     }
@@ -140,11 +136,10 @@ export class Window {
       try {
         if (reply instanceof Mq9Error) throw reply;
         if (reply.replyTo) await this.#onMessage(reply);
-        else await this.#onLastReply(reply);
+        else this.#onLastReply(reply);
       } catch (failure) {
         // The next FETCH gets the same error, unless it concerns only the window.
         this.isLost ||= failure instanceof ResponseLost;
-        this.isRefused ||= isError(failure, "INVALID_REQUEST");
         this.#end();
       }
     }
@@ -155,20 +150,15 @@ export class Window {
     await this.client.received([message], this.mailAddress, true);
     this.#sameFence = message.fence === this.#fence ? this.#sameFence + 1 : 1;
     this.#fence = message.fence;
-    this.take([message], replyTo);
+    this.take(message, replyTo);
     // Fast workers finish the first messages of a full window before the last ones arrive.
     this.#isFull ||=
       this.inflight.unfinishedCount >= this.#size || 2 * this.#sameFence > this.#size;
     this.check();
   }
 
-  async #onLastReply({ headers, data }: Reply): Promise<void> {
-    if (!headers.startsWith(END)) {
-      const messages = jsonMessages(data);
-      this.isRefused = true;
-      await this.client.received(messages, this.mailAddress, true);
-      this.take(messages, "");
-    }
+  #onLastReply({ headers, data }: Reply): void {
+    if (!headers.startsWith(END)) replyFields(data); // throws the error of the reply
     this.#end();
   }
 }

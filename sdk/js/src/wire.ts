@@ -5,7 +5,6 @@ import { FETCH_NUM_MSGS } from "./defaults.js";
 import {
   errorFromReply,
   invalidRequest,
-  isError,
   type Mq9Error,
   RateLimited,
   RequestError,
@@ -149,13 +148,6 @@ export function listedTags(tags?: Iterable<string>): string[] | undefined {
   return typeof tags === "string" ? tags.split(",") : [...tags];
 }
 
-/** Throw the error of a FETCH, or a clearer one if an older broker rejects fixed tags. */
-export function explainFetchError(failure: unknown): never {
-  if (isError(failure, "INVALID_REQUEST") && failure.message.includes("got `object` - at `$.tags`"))
-    throw invalidRequest("the broker knows no fixed tags, and must be upgraded", failure);
-  throw failure;
-}
-
 /** The body of a FETCH. With `window`, it opens a window of this size, changes its size, or ends it with 0. */
 export function fetchBody(
   options: FetchOptions,
@@ -212,28 +204,12 @@ export function encodeMessage(payload: Payload, headers: Record<string, string>)
   return [raw, kind ? { [TYPE]: kind, ...headers } : headers];
 }
 
-export function base64(data: Uint8Array): string {
-  let text = "";
-  for (const byte of data) text += String.fromCharCode(byte);
-  return btoa(text);
-}
-
-export function fromBase64(text: string): Uint8Array<ArrayBuffer> {
-  const characters = atob(text);
-  const data = new Uint8Array(characters.length);
-  for (let index = 0; index < data.length; index++) data[index] = characters.charCodeAt(index); // much faster than `from`
-  return data;
-}
-
-const HEX = Array.from({ length: 256 }, (_, byte) => byte.toString(16).padStart(2, "0"));
 const TOKEN_DIGITS = 32;
 let tokens = ""; // a call of the generator costs as much for one token as for a hundred
 
 /** Random hexadecimal digits, two for each byte. */
 export function randomHex(bytes: number): string {
-  let text = "";
-  for (const byte of crypto.getRandomValues(new Uint8Array(bytes))) text += HEX[byte];
-  return text;
+  return crypto.getRandomValues(new Uint8Array(bytes)).toHex();
 }
 
 /** The random end of a reply subject. */
@@ -331,7 +307,7 @@ export function messageFields([raw, headers]: Encoded): Omit<SendItem, "to"> {
       payload: new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(raw),
     };
   } catch {
-    return { headers, payload: base64(raw), encoding: "base64" };
+    return { headers, payload: raw.toBase64(), encoding: "base64" };
   }
 }
 
@@ -374,11 +350,6 @@ export function candidatesIn({ candidates }: Fields): RoutingCandidate[] {
 
 // --- Messages ---------------------------------------------------------------------------------------------------
 
-/** The messages of a JSON reply in any payload encoding. Throws the error that an error reply contains. */
-export function jsonMessages(data: Uint8Array): Message[] {
-  return leasedMessages(data).messages;
-}
-
 /**
  * The messages in the reply to a FETCH, and how long the messages are leased, if the broker says
  * it.
@@ -400,7 +371,7 @@ export function leasedMessages(data: Uint8Array): {
 export function messagePayload(item: Fields): Uint8Array {
   return item.payload_encoding === "text"
     ? encoder.encode(item.payload)
-    : fromBase64(item.payload ?? "");
+    : Uint8Array.fromBase64(item.payload ?? "");
 }
 
 /** Decode a message of a window from its header block and its payload. */
@@ -497,7 +468,7 @@ export function messageItem(message: Message): Fields {
     tags: message.tags,
     task: message.task,
     priority: message.priority,
-    payload: base64(message.payload),
+    payload: message.payload.toBase64(),
   };
 }
 

@@ -108,7 +108,7 @@ export function clockMs({ link, store }: Run): number {
  */
 export async function synchronizedClockMs(run: Run): Promise<number> {
   const { link, store, waits } = run;
-  if (link.current.task && !link.seal && store.hasJournal === undefined)
+  if (link.current.task && !link.seal && !store.hasJournal)
     store.onReply(await waits.work(() => link.read("TASK.STEPS", link.name, { limit: 1 })));
   return clockMs(run);
 }

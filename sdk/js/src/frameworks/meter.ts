@@ -1,7 +1,6 @@
 /** Counts the model calls of one run of a task, and checks its budgets before each call. */
 
 import { newContext } from "../context.js";
-import { hasCode } from "../failures.js";
 import { KeyedSteps } from "../keyed-steps.js";
 import type { RunningTask } from "../running-task.js";
 import { type Tokens, type Usage, usageIn } from "../usage.js";
@@ -132,15 +131,10 @@ export class Meter {
     }
   }
 
-  /** An older broker has no `usage` for it. */
+  /** The reply has no `usage` for a plain message, or in a simulation. */
   async #announce(modelCalls: number): Promise<Fields> {
     if (!this.task.id) return {};
-    return this.task.run.link
-      .command("TASK.USAGE", { model_calls: modelCalls })
-      .catch((failure) => {
-        if (hasCode(failure, "UNKNOWN_COMMAND")) return {};
-        throw failure;
-      });
+    return this.task.run.link.command("TASK.USAGE", { model_calls: modelCalls });
   }
 
   #used(more: number): Usage {

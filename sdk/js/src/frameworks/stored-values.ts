@@ -1,7 +1,6 @@
 /** Responses, results of tools and messages as JSON. They can contain bytes, dates, URLs and more, which must keep their types. */
 
 import { printedJson } from "../values.js";
-import { base64, fromBase64 } from "../wire.js";
 
 const TYPE = "$mq9";
 const NodeBuffer = Reflect.get(globalThis, "Buffer"); // browsers have none
@@ -11,9 +10,9 @@ export function toStored(value: unknown): unknown {
   function replace(this: Record<string, unknown>, name: string, json: unknown): unknown {
     const original = this[name];
     if (original instanceof Uint8Array)
-      return { [TYPE]: "bytes", text: base64(original), kind: kindOf(original) };
+      return { [TYPE]: "bytes", text: original.toBase64(), kind: kindOf(original) };
     if (original instanceof ArrayBuffer)
-      return { [TYPE]: "bytes", text: base64(new Uint8Array(original)), kind: "ArrayBuffer" };
+      return { [TYPE]: "bytes", text: new Uint8Array(original).toBase64(), kind: "ArrayBuffer" };
     if (original instanceof Date) return { [TYPE]: "date", text: json };
     if (original instanceof URL) return { [TYPE]: "url", text: json };
     if (original instanceof Map) return { [TYPE]: "map", items: [...original] };
@@ -44,5 +43,5 @@ function kindOf(bytes: Uint8Array): string | undefined {
 /** Decode stored bytes. Only a Buffer encodes itself in `toString("base64")`. */
 function bytesIn({ text, kind }: { text: string; kind?: string }): Uint8Array | ArrayBuffer {
   if (kind === "Buffer" && NodeBuffer) return NodeBuffer.from(text, "base64");
-  return kind === "ArrayBuffer" ? fromBase64(text).buffer : fromBase64(text);
+  return kind === "ArrayBuffer" ? Uint8Array.fromBase64(text).buffer : Uint8Array.fromBase64(text);
 }

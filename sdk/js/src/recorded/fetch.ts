@@ -17,7 +17,6 @@ import { AgentOutput, type EmitTokens } from "../frameworks/output.js";
 import { REFUSED_STATUSES, retryAfterMs } from "../frameworks/provider-errors.js";
 import { type Mark, Recorder } from "../frameworks/recorder.js";
 import type { RunningTask } from "../running-task.js";
-import { base64, fromBase64 } from "../wire.js";
 import { Callers } from "./callers.js";
 import { ReplyReader } from "./replies.js";
 import { WholeRequest } from "./requests.js";
@@ -133,10 +132,13 @@ class Exchange {
     const headers = new Headers(
       this.#liveResponse?.headers ?? (type ? { "content-type": type } : {}),
     );
-    return responseWith(text === undefined ? fromBase64(bytes) : new TextEncoder().encode(text), {
-      status,
-      headers,
-    });
+    return responseWith(
+      text === undefined ? Uint8Array.fromBase64(bytes) : new TextEncoder().encode(text),
+      {
+        status,
+        headers,
+      },
+    );
   }
 
   #onUnanswered(failure: Unanswered): Response {
@@ -254,7 +256,7 @@ function storedBody(body: Uint8Array): Pick<StoredReply, "text" | "bytes"> {
   try {
     return { text: new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(body) };
   } catch {
-    return { bytes: base64(body) };
+    return { bytes: body.toBase64() };
   }
 }
 

@@ -50,7 +50,7 @@ export class Call implements Topic {
   captured = "";
   /** The function of a step. */
   work = "";
-  /** The field names in the input. Only workers of release 0.7 read it. */
+  /** The field names in the input. They tell another value of a call from another call. */
   shape = "";
   /** An object that the call uses, and that no argument describes. It is never stored. */
   unseen?: unknown;

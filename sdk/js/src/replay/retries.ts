@@ -6,7 +6,6 @@
  * only if a later call has succeeded: the function may have refunded the order. Others are *void*.
  */
 
-import { currentEdition, editionHas, NAMED_RETRIES } from "../editions.js";
 import type { Call } from "./calls.js";
 
 /** What a run has received from its calls. */
@@ -74,9 +73,6 @@ function hasActed(call: Call): boolean {
  * `cause` names. Repeating the others could pay by card after a fallback has paid by wallet.
  */
 export function deferredFailures({ failures }: Outcomes, causes: Set<Call>): Call[] {
-  // Only release 0.8 has repeated unnamed errors.
-  const repeatsUnnamed = !editionHas(NAMED_RETRIES) && currentEdition() === "0.8";
-  if (repeatsUnnamed && !causes.size) return [...failures.keys()].filter(hasError);
   return [...failures.keys()].filter((each) => causes.has(each));
 }
 

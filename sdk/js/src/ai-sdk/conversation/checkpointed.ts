@@ -1,5 +1,5 @@
 /**
- * The history as a checkpoint of the latest task: that of release 0.6, or with a broker that cannot store entries.
+ * The history as a checkpoint of the latest task: as release 0.6 has stored it, or for a sealed task whose session refuses entries.
  *
  * If no earlier task has a history, the excerpts of the context replace it.
  * If the broker has evicted the history and there are no excerpts, the task fails.

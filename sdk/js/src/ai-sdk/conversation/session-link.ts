@@ -23,12 +23,12 @@ export interface StoredConversation {
   waits?: boolean;
 }
 
-/** An opened entry. `task` is its turn; absent if the broker cannot replace entries. */
+/** An opened entry. `task` is its turn. */
 interface SealedEntry {
   id: number;
   /** The position in the conversation: the id of the entry, or of its original. */
   place: number;
-  task?: string;
+  task: string;
   content: Fields;
   head: Head;
   isOutdated: boolean;
@@ -58,9 +58,7 @@ export class SessionLink {
    * broker cannot store this conversation.
    */
   read(enter: boolean): Promise<StoredConversation | undefined> {
-    return this.#read(enter).catch((failure) =>
-      hasCode(failure, "UNKNOWN_COMMAND") ? undefined : throwFinal(failure),
-    );
+    return this.#read(enter).catch(throwFinal);
   }
 
   async #read(enter: boolean): Promise<StoredConversation | undefined> {
@@ -116,7 +114,6 @@ export class SessionLink {
 
   /** Replaces the entries that need an old key: see docs/design/encryption.md#rotation. */
   async #sealAnew(read: SealedEntry[]): Promise<void> {
-    if (!read.every(({ task }) => task)) return;
     let hasCopied = false;
     for (const { content, place, head, task, isOutdated } of current(read)) {
       if (!isOutdated && !hasCopied) continue;
