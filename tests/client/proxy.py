@@ -70,7 +70,7 @@ class Proxy:
         for link in self._links:
             link.frozen = True
 
-    def changed(self, data: bytes) -> bytes:
+    def _with_replacements(self, data: bytes) -> bytes:
         for text, replacement in self.changed_replies.items():
             data = data.replace(text, replacement)
         return data
@@ -127,7 +127,7 @@ class _Link:
                 self._proxy.dropped += data
                 self._proxy.has_dropped.set()
                 continue
-            writer.write(self._proxy.changed(data) if from_server else data)
+            writer.write(self._proxy._with_replacements(data) if from_server else data)
             await writer.drain()
         self.close()
 
