@@ -10,7 +10,6 @@ from meta_service.api.upgrade import level_of
 from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.api.v1 import raft_pb2 as pb
 from meta_service.change import View
-from mq9.common.config.features import RAISED_LEVELS
 
 
 def plan_raise(
@@ -21,7 +20,7 @@ def plan_raise(
     Until then, the log gets nothing that an older meta node cannot apply, so every process can
     return to its earlier release.
     """
-    if meta_level < RAISED_LEVELS or meta_level <= view.config.feature_level:
+    if meta_level <= view.config.feature_level:
         return None
     brokers = view.brokers.values()
     level = min(meta_level, min((level_of(each, heartbeats) for each in brokers), default=0))

@@ -20,7 +20,7 @@ from meta_service.integrity import MARK_VERSION, read_tables, with_checksum
 from meta_service.state import CONFIG_KEY
 from meta_service.transport import Identity
 from meta_service.upgrades import plan_raise
-from mq9.common.config.features import FEATURE_LEVEL, FLOOR, MARKED_DATA, RAISED_LEVELS
+from mq9.common.config.features import FEATURE_LEVEL, FLOOR, MARKED_DATA
 from mq9.errors import Mq9Error
 from tests.meta.cluster import until
 from tests.meta.commands import CommandedView, StoredStateMachine, register
@@ -92,7 +92,7 @@ def registered_at_old_meta_nodes() -> CommandedView:
 def test_level_rises_with_the_last_meta_node() -> None:
     world = registered_at_old_meta_nodes()
     heartbeats = heard(world, "abc")
-    assert plan_raise(world.view, heartbeats, meta_level=RAISED_LEVELS - 1) is None
+    assert plan_raise(world.view, heartbeats, meta_level=3) is None
     assert (
         plan_raise(world.view, heard(world, "ab") | heard(world, "c", level=0), FEATURE_LEVEL)
         is None

@@ -1,5 +1,6 @@
 """What meta nodes do about processes below the floor, and what the status says of them."""
 
+import asyncio
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from meta_service.engine import Engine, EngineOptions
 from meta_service.transport import Identity
 from mq9.common.config.features import FEATURE_LEVEL, FLOOR
 from mq9.errors import RequestError
+from tests.cli.conftest import Cli
 from tests.meta.cluster import STORE, MetaCluster, founded, until
 from tests.meta.commands import register
 from tests.meta.programs import QUIET
@@ -101,6 +103,9 @@ async def test_old_brokers_register_until_a_new_one_has_joined(tmp_path: Path) -
         status = await ClusterStatus.read(session)
         assert status.problems()[-1].endswith(f"beside the older brokers old. {REMEDY}")
         assert not status.upgrade
+        check = await asyncio.to_thread(Cli(None), "check", "cluster", "--meta", session.meta)
+        assert check.code != 0
+        assert REMEDY in check.out
 
         await client.leave(meta.LeaveRequest(node="old", incarnation=old.incarnation))
         await client.register(register("new", feature_level=NEW))

@@ -243,9 +243,14 @@ class ClusterStatus:
         return totals(msgspec.convert(each, PeerStatus, from_attributes=True) for each in found)
 
     @property
+    def upgrade_obstacle(self) -> str:
+        """Which processes are too old for the upgrade that has begun, with the next step."""
+        return floor_problem(self.view, self.meta_levels)
+
+    @property
     def upgrade(self) -> str:
-        """What an upgrade waits for; empty without one, or if `problems` names its obstacle."""
-        if floor_problem(self.view, self.meta_levels):
+        """What an upgrade waits for; empty without one, or if it has an obstacle."""
+        if self.upgrade_obstacle:
             return ""
         return upgrade_text(self.view, self.heartbeats, self.meta_levels)
 
@@ -276,8 +281,8 @@ class ClusterStatus:
     def _lost_redundancy(self) -> Iterator[str]:
         """Yield the missing brokers, links, meta nodes and replicas."""
         # This comes first, because it is the reason why an upgraded process is missing.
-        if too_old := floor_problem(self.view, self.meta_levels):
-            yield too_old
+        if obstacle := self.upgrade_obstacle:
+            yield obstacle
         if names := ", ".join(self._fenced_brokers()):
             remedy = "start the broker again, or remove it with `mq9 cluster forget`"
             yield f"no heartbeat from {names}: {remedy}"

@@ -299,7 +299,8 @@ async def _count_lag(
 async def cluster(session: ClusterSession) -> None:
     """Check a cluster: critical if slots accept or confirm no messages, a disk is full, or
     messages need a guard that is down; warning if a broker, a replica, a link or a meta node is
-    missing, if a disk hangs, if a job makes no progress, or if a clock is wrong.
+    missing, if a disk hangs, if a job makes no progress, if a clock is wrong, or if a process is
+    too old for an upgrade.
 
     It also names a slow broker.
     """
@@ -327,6 +328,8 @@ async def cluster(session: ClusterSession) -> None:
         result.measure("slow_brokers", len(status.slow_brokers), "")
         for outage in status.policy_outages:
             result.worsen(CRITICAL, outage)
+        if obstacle := status.upgrade_obstacle:
+            result.worsen(WARNING, obstacle)  # so that a rollout ends before it stops a broker
         for slow in status.slow_brokers:
             # A broker that is only slow has all data, so it must not stop a rollout.
             result.worsen(WARNING if slow.is_hung else OK, slow_text(slow))
