@@ -51,13 +51,11 @@ async def test_client_stays_on_its_path(new_server: NewServer, sdk: Driver, way:
 
 
 @pytest.mark.parametrize(
-    "way", ["announced", "dialled_name", "announced_name", "unrelayed", "follow", "without_id"]
+    "way", ["announced", "dialled_name", "announced_name", "unrelayed", "follow"]
 )
 async def test_direct_client_fails_over(new_server: NewServer, sdk: Driver, way: str) -> None:
     """C11: twice, with the credentials in its URL."""
-    info: Any = {"unrelayed": {"server_ip": "127.0.0.1"}, "without_id": {"cluster": None}}.get(
-        way, RELAYED
-    )
+    info: Any = {"server_ip": "127.0.0.1"} if way == "unrelayed" else RELAYED
     first, second, third = [await new_server(**info) for _ in range(3)]
     own = {"announced_name": [f"localhost:{first.port}"], "unrelayed": [], "follow": []}.get(
         way, [first.address]

@@ -87,8 +87,6 @@ class SlowBroker:
     def _answer(self, request: dict[str, Any]) -> Any:
         command = ".".join(request["subject"].split(".")[2:4])
         if command == "MSG.FETCH":
-            if "window" in request["body"]["config"]:
-                return {"error": "no windows", "code": "INVALID_REQUEST"}
             return {**OK, "messages": [self._messages.pop()]} if self._messages else NO_MESSAGES
         if command == "MAILBOX.INFO":
             return {"error": "no such mailbox", "code": "MAILBOX_NOT_FOUND"}
@@ -96,6 +94,7 @@ class SlowBroker:
             **OK,
             "instances": 1,
             "mail_address": request["body"].get("name", ""),
+            "mailbox": request["body"].get("name", ""),
             "is_new": True,
         }
         if command not in self.slow:
