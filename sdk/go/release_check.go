@@ -21,8 +21,8 @@ const (
 	probeBody    = `{"answerable":true,"tags":["probe"],"limit":1}`
 )
 
-// checkRelease returns an *Error with the code BROKER_TOO_OLD, or a plain error if the broker does
-// not show its release.
+// checkRelease returns an *Error with the code BROKER_TOO_OLD. If the broker does not show its
+// release, the error is FORBIDDEN for a tenant that the user may not use, and otherwise a plain one.
 func checkRelease(ctx context.Context, l *link, inboxPrefix string) error {
 	if l.socket.info.Level != nil {
 		return nil
@@ -39,6 +39,9 @@ func checkRelease(ctx context.Context, l *link, inboxPrefix string) error {
 		knowsField := strings.Contains(refusal.Text, "answerable")
 		if refusal.Code == "INVALID_REQUEST" && knowsField {
 			return nil
+		}
+		if refusal.Code == "FORBIDDEN" && strings.Contains(refusal.Text, "may not use the tenant") {
+			return refusal // each release answers all requests so
 		}
 		// With the field in its text, UNAVAILABLE says that another broker of the cluster is older.
 		isBusy := refusal.Code == "UNAVAILABLE" && !knowsField

@@ -15,7 +15,10 @@ import { randomHex, replyFields } from "./wire.js";
 const PROBE_SUBJECT = "$mq9.AI.TASK.FIND";
 const PROBE_BODY = '{"answerable":true,"tags":["probe"],"limit":1}';
 
-/** Throws BROKER_TOO_OLD, or a plain error if the broker does not show its release. */
+/**
+ * Throws BROKER_TOO_OLD. If the broker does not show its release, it throws FORBIDDEN for a tenant
+ * that the user may not use, and otherwise a plain error.
+ */
 export async function checkRelease(link: Link, inboxPrefix: string): Promise<void> {
   if (link.info.mq9_level !== undefined) return;
   const inbox = `${inboxPrefix}.${randomHex(11)}.probe`;
@@ -24,6 +27,9 @@ export async function checkRelease(link: Link, inboxPrefix: string): Promise<voi
   const refusal = refusalIn(reply.data);
   const knowsField = refusal?.text.includes("answerable");
   if (refusal?.code === "INVALID_REQUEST" && knowsField) return;
+  // Each release answers all requests so.
+  if (refusal?.code === "FORBIDDEN" && refusal.text.includes("may not use the tenant"))
+    throw refusal;
   // With the field in its text, UNAVAILABLE says that another broker of the cluster is older.
   const isBusy = refusal?.code === "UNAVAILABLE" && !knowsField;
   if (isBusy || refusal?.retryAfterMs)
