@@ -4,11 +4,14 @@ from typing import Any
 
 import pytest
 
+from broker_node.core import spawn
+from broker_node.features.federation.replies import ask
 from broker_node.features.federation.rows import Kind
+from broker_node.features.federation.wire import NO_ID, Call
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.memory_store import MemoryStore
 from mq9.common.config.limits import PEER_KEEP_S, PEER_MARK_KEEP_S
-from mq9.errors import error
+from mq9.errors import Mq9Error, error
 from tests.cluster.in_process_cluster import SLOTS
 from tests.features.federation.conftest import MakeSite
 from tests.features.federation.link_requests import ack_with_sends
@@ -349,3 +352,14 @@ def test_slots_of_a_shard_have_their_own_queues_for_one_address(
         assert [each[-1] for each in eu.payloads("orders.in") if each.startswith(box)] == list(
             "001122"
         )
+
+
+def test_call_that_the_peer_does_not_know(us: FederatedSite, eu: FederatedSite) -> None:
+    """The refusal names the peer, so that a client does not blame its own broker."""
+    wire, results = Wire(us, eu), list[object]()
+    call = Call(NO_ID, "TASK.LATER", b"orders.in", b"")
+    spawn(ask(us.federation().peers["eu"], "", call), results.append)
+    wire.run(1)
+    [refusal] = results
+    assert isinstance(refusal, Mq9Error)
+    assert (refusal.code, refusal.fields["older_peer"]) == ("INVALID_ADDRESS", True)
