@@ -52,8 +52,6 @@ class Mailbox:
     def _answer(self, request: dict[str, Any]) -> Any:
         command, body = ".".join(request["subject"].split(".")[2:4]), request["body"]
         if command == "MSG.FETCH":
-            if "window" in body["config"]:
-                return {"error": "no windows", "code": "INVALID_REQUEST"}
             self.fetch_sizes.put_nowait(body["config"]["num_msgs"])
             messages = [
                 self.messages.popleft()

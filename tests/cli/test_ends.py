@@ -61,7 +61,7 @@ def test_rejected_credentials_exit_with_4(offline: Cli, start_server: MakeServer
 def test_timeout_exits_with_6(offline: Cli, nats_server: NatsServer) -> None:
     """The server receives the request and sends no reply."""
     with nats_server.raw() as mute:
-        mute.sub(b"$mq9.AI.>")
+        mute.sub(b"$mq9.AI.MAILBOX.>")
         mute.flush()
         done = offline("mailbox", "ls", "--server", nats_server.url, "--timeout", "1.5")
     assert done.code == 6
@@ -113,7 +113,7 @@ def test_server_option_overrides_its_variables(cli: Cli) -> None:
 
 
 def test_exit_code_of_every_error() -> None:
-    fields = dict.fromkeys(("reason", "name", "subject", "task", "state", "what"), "")
+    fields = dict.fromkeys(("reason", "name", "subject", "task", "state", "what", "server"), "")
     numbers = dict.fromkeys(("size", "limit", "seconds", "msg_id", "generation"), 1)
     codes = {code: exit_code(error(code, **fields, **numbers)) for code in CODES}
     not_found = (
