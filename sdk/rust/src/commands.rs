@@ -424,7 +424,7 @@ impl Client {
         Ok(Mailbox {
             send_address: public_address(&address).into(),
             address,
-            is_new: reply["is_new"] == true,
+            is_new: reply["is_new"].as_bool().unwrap_or(true),
             ttl: Duration::from_secs(integer(&reply["ttl"]).unsigned_abs()),
             expires_at: time_s(&reply["expires_at"]),
         })

@@ -17,7 +17,8 @@ const PROBE_BODY: &str = r#"{"answerable":true,"tags":["probe"],"limit":1}"#;
 // async-nats drops the field `mq9_level` of INFO, so brokers repeat it in the field `go`.
 const LEVEL_PREFIX: &str = "mq9 level";
 
-/// The failure is BROKER_TOO_OLD, or no [`Error`] if the release is unknown. This has no deadline.
+/// The failure is BROKER_TOO_OLD, FORBIDDEN for a foreign tenant, or no [`Error`] if the release is
+/// unknown. This has no deadline.
 pub(crate) async fn check_release(link: &Link, inbox: &str) -> Result<(), Failure> {
     if link.nats.server_info().go.starts_with(LEVEL_PREFIX) {
         return Ok(());
@@ -37,6 +38,9 @@ pub(crate) async fn check_release(link: &Link, inbox: &str) -> Result<(), Failur
         let knows_field = refusal.text().contains("answerable");
         if refusal.code() == "INVALID_REQUEST" && knows_field {
             return Ok(());
+        }
+        if refusal.code() == "FORBIDDEN" && refusal.text().contains("may not use the tenant") {
+            return Err(refusal.into()); // The broker refuses each request of this user.
         }
         // With the field in its text, UNAVAILABLE says that another broker of the cluster is older.
         let is_busy = refusal.code() == "UNAVAILABLE" && !knows_field;

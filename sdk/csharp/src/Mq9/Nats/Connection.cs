@@ -340,7 +340,7 @@ internal sealed class Connection : ILinkEvents
     private Mq9Exception ConnectError(Exception? cause) =>
         cause switch
         {
-            Mq9Exception error => error, // a credential is unreadable, or the broker is too old
+            Mq9Exception error => error, // of an unreadable credential, or of ReleaseCheck
             RejectedException { IsForCredentials: true } => Errors.Forbidden(
                 "the server rejected these credentials",
                 cause

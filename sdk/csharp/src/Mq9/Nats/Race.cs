@@ -245,7 +245,8 @@ internal sealed class Race(
             await _ended.CancelAsync().ConfigureAwait(false); // servers delay the answer to each wrong password
             throw;
         }
-        catch (Mq9Exception failure) when (failure.Code == "BROKER_TOO_OLD" && !IsReconnect)
+        catch (Mq9Exception failure)
+            when (failure.Code is "BROKER_TOO_OLD" or "FORBIDDEN" && !IsReconnect)
         {
             await _ended.CancelAsync().ConfigureAwait(false);
             throw;

@@ -16,7 +16,8 @@ internal static class ReleaseCheck
         """{"answerable":true,"tags":["probe"],"limit":1}"""u8.ToArray();
 
     /// <summary>
-    /// Throws BROKER_TOO_OLD, or an <see cref="IOException"/> if the broker does not show its release.
+    /// Throws BROKER_TOO_OLD, FORBIDDEN for a foreign tenant, or an <see cref="IOException"/> if the
+    /// broker does not show its release.
     /// </summary>
     public static async Task RunAsync(Link link, string inbox, CancellationToken cancellation)
     {
@@ -40,6 +41,13 @@ internal static class ReleaseCheck
             if (refusal.Code == "INVALID_REQUEST" && knowsField)
             {
                 return;
+            }
+            if (
+                refusal.Code == "FORBIDDEN"
+                && refusal.Text.Contains("may not use the tenant", StringComparison.Ordinal)
+            )
+            {
+                throw; // The broker refuses each request of this user.
             }
 
             // With the field in its text, UNAVAILABLE says that another broker is older.

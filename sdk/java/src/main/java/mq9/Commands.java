@@ -324,7 +324,7 @@ public class Commands {
         if (reply.flag("is_agent_name")) {
             names.useAsAddress(address);
         }
-        boolean isNew = reply.flag("is_new");
+        boolean isNew = !reply.has("is_new") || reply.flag("is_new");
         Duration ttl = Duration.ofSeconds(reply.number("ttl"));
         return new Mailbox(
                 address, Wire.publicAddress(address), isNew, ttl, reply.time("expires_at"));

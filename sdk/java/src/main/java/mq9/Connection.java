@@ -156,8 +156,8 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
         if (failure instanceof Link.Rejected rejected && rejected.isForCredentials()) {
             return forbidden("the server rejected these credentials", failure);
         }
-        if (failure instanceof ReleaseCheck.TooOld) {
-            return new Mq9Exception.RequestError("BROKER_TOO_OLD", failure.getMessage());
+        if (failure instanceof ReleaseCheck.Refused refused) {
+            return refused.error;
         }
         String cause = DialFailures.describe(failure);
         Mq9Exception error =

@@ -81,7 +81,7 @@ final class DialFailures {
         if (failure instanceof Credentials.Unreadable) {
             return 4;
         }
-        if (failure instanceof ReleaseCheck.TooOld) {
+        if (failure instanceof ReleaseCheck.Refused) {
             return 3;
         }
         if (failure instanceof Link.Rejected rejected) {

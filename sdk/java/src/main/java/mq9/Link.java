@@ -183,7 +183,7 @@ final class Link {
     boolean mayHaveBeenTooSlow(IOException failure) {
         return wasTlsSlow
                 && !(failure instanceof Rejected)
-                && !(failure instanceof ReleaseCheck.TooOld)
+                && !(failure instanceof ReleaseCheck.Refused)
                 && !(failure instanceof Credentials.Unreadable)
                 && !(failure.getCause() instanceof CertificateException);
     }

@@ -17,20 +17,19 @@ final class ReleaseCheck {
     private static final String PROBE_BODY =
             "{\"answerable\":true,\"tags\":[\"probe\"],\"limit\":1}";
 
-    /** The cause of the error BROKER_TOO_OLD. */
-    static final class TooOld extends IOException {
-        TooOld(Server server) {
-            super(
-                    "the broker at "
-                            + server.shownUrl()
-                            + ", or another one of its cluster, is older than release 0.11;"
-                            + " upgrade the brokers first");
+    /** The check has an error for the program, which counts like a refused login. */
+    static final class Refused extends IOException {
+        final Mq9Exception error;
+
+        Refused(Mq9Exception error) {
+            super(error.text());
+            this.error = error;
         }
     }
 
     private ReleaseCheck() {}
 
-    /** Throws {@link TooOld}, or another exception if the broker does not show its release. */
+    /** Throws {@link Refused}, or another exception if the broker does not show its release. */
     static void run(Link link, String inbox) throws IOException {
         if (link.info().has("mq9_level")) {
             return;
@@ -46,12 +45,21 @@ final class ReleaseCheck {
             if (refusal.code().equals("INVALID_REQUEST") && knowsField) {
                 return;
             }
+            if (refusal.code().equals("FORBIDDEN")
+                    && refusal.text().contains("may not use the tenant")) {
+                throw new Refused(refusal); // The broker refuses each request of this user.
+            }
             // With the field in its text, UNAVAILABLE says that another broker is older.
             boolean isBusy = refusal.code().equals("UNAVAILABLE") && !knowsField;
             if (isBusy || refusal.retryAfter().isPresent()) {
                 throw new IOException("the release of the broker is unknown: " + refusal.text());
             }
         }
-        throw new TooOld(link.server);
+        String text =
+                "the broker at "
+                        + link.server.shownUrl()
+                        + ", or another one of its cluster, is older than release 0.11;"
+                        + " upgrade the brokers first";
+        throw new Refused(new Mq9Exception.RequestError("BROKER_TOO_OLD", text));
     }
 }
