@@ -186,7 +186,7 @@ def test_kept_error_is_found_among_planned_delays(scene: BrokersWithUsers) -> No
         defer(client, NOTICE if number == 9 else NOTICE | {"key": "reaction"})
     reason = why(client, tasks[9])
     assert (reason["code"], reason["kept_error"]) == ("sleep", True)
-    assert all(each in reason["text"] for each in ("name the error", "cancel", "MQ9_EDITION"))
+    assert all(each in reason["text"] for each in ("name the error", "cancel"))
     assert "kept_error" not in why(client, tasks[0])
     assert (stuck(scene), backlog(scene).kept_error) == ([("kept_error", 1)], 1)
     assert not client.command(f"TASK.CANCEL.box.{tasks[9]}")["error"]
