@@ -10,7 +10,7 @@ from mq9.errors import error
 from mq9.protocol.headers import value
 from mq9.protocol.options import is_task_id
 
-# Peers of all releases have these commands, for which the id of a task is the permission.
+# For these commands, the id of a task is the permission.
 BASIC_COMMANDS: Final = frozenset(
     ("TASK.GET", "TASK.STREAM", "TASK.CANCEL", "TASK.MOVE", "TASK.LIST", "TASK.DELETE")
 )

@@ -43,7 +43,7 @@ class TaskQueue(Queue):
         super()._send(call, rows)
 
     def _on_batch_failed(self, rows: list[Row], failure: Mq9Error) -> None:
-        """Refuse the rows if the release of the peer has no lanes."""
+        """Refuse the rows if the peer has no lanes, as release 0.11 below feature level 10."""
         if failure.code == "UNKNOWN_COMMAND":
             reason = describe(too_old(self._peer, "a subtask"))
             self._remove(rows, {row.number: reason for row in rows})

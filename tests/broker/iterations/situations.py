@@ -539,7 +539,7 @@ def messages_from_a_peer(scene: Scene) -> None:
     peer = scene.connect(PEER_KEY)
     scene.ask_all([request("PEER.HELLO", {"name": "us", "to": "eu", "release": "1.0"})], peer)
     with closing(FederatedSite("us", "eu")) as site:
-        end = End(site.federation(), "eu", has_parts=False)
+        end = End(site.federation(), "eu")
         site.operator.send_run("box@eu", [(b"", PAYLOAD)] * many)
 
         def exchange() -> bool:

@@ -4,8 +4,11 @@ from typing import Any
 
 import pytest
 
+from broker_node.features.federation.link import FederationLink
+from broker_node.features.federation.wire import Answered, Call
+from mq9.errors import error
 from tests.features.federation.conftest import MakeSite
-from tests.features.federation.linked_sites import FederatedSite, copy_of
+from tests.features.federation.linked_sites import FederatedSite, Wire, copy_of
 from tests.features.federation.subtask_scene import Job, Scene
 from tests.mailbox.mailbox_with_users import good
 
@@ -100,3 +103,22 @@ def test_only_the_peer_ends_a_subtask_that_may_have_arrived(
     [node] = scene.nodes()
     expected = ("completed", None) if has_arrived else ("failed", "the deadline has passed")
     assert (node["state"], node.get("reason")) == expected
+
+
+def test_peer_without_lanes_rejects_the_subtask(us: FederatedSite, eu: FederatedSite) -> None:
+    """Release 0.11 answers like this while its cluster has a feature level below 10."""
+
+    def refuse(call: Call, done: Answered) -> None:
+        done(error("UNKNOWN_COMMAND", subject=call.kind), b"")
+
+    scene = Scene(us, eu)
+    wire = Wire(us, eu)
+    end = wire.ends[1]
+    end.link.close("replaced")
+    end.link = FederationLink(end, eu.clock, refuse, lambda _: None)
+    scene.delegate()
+    wire.run(3)
+    [child] = scene.nodes()
+    assert child["state"] == "rejected"
+    assert "needs a newer release on all brokers of the cluster eu" in child["reason"]
+    assert (scene.on_parent("GET")["state"], us.status().waiting_messages) == ("submitted", 0)
