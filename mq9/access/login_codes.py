@@ -17,18 +17,13 @@ from typing import Final
 from mq9.common.config.limits import LOGIN_CODE_S
 
 PREFIX: Final = "mq9code_"
-# Brokers that accept codes create this file. Those up to release 0.9 need the key in the link.
+# Without this file, the commands of release 0.11 print the key itself in the link.
 _MARK: Final = "login.codes"
 
 
 def announce(data_dir: Path) -> None:
     """Mark the directory of a broker that accepts codes. Raises OSError."""
     (data_dir / _MARK).touch()
-
-
-def are_accepted(data_dir: Path) -> bool:
-    """Return whether the broker of this directory accepts codes."""
-    return (data_dir / _MARK).exists()
 
 
 def issue(data_dir: Path, key: str) -> str:

@@ -75,8 +75,7 @@ def _create(path: Path) -> None:
 
 def login_link(data_dir: Path, monitor: str, key: str, *, is_permanent: bool = False) -> str:
     """Return a link that logs in at the console with the URL `monitor`. Raises OSError."""
-    needs_key = is_permanent or not login_codes.are_accepted(data_dir)
-    secret = key if needs_key else login_codes.issue(data_dir, key)
+    secret = key if is_permanent else login_codes.issue(data_dir, key)
     return f"{monitor}/console/#key={secret}"
 
 

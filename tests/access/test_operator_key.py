@@ -94,7 +94,3 @@ def test_code_ends_with_its_use_its_time_or_its_key(tmp_path) -> None:
     (tmp_path / operator_key.FILE).unlink()
     operator_key.read_or_create(tmp_path)
     assert logins.key_for_code(revoked, now_s) is None
-
-
-def test_link_for_an_older_broker_has_the_key(tmp_path) -> None:
-    assert operator_key.login_link(tmp_path, "http://b", "k") == "http://b/console/#key=k"
