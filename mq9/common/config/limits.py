@@ -755,7 +755,7 @@ WEBHOOK_CONNECT_S: Final = 3.0
 WEBHOOK_RESPONSE_BYTES_MAX: Final = 64 * 1024
 # the longest pause that a receiver can ask for with the header Retry-After
 WEBHOOK_RETRY_AFTER_S_MAX: Final = 3600.0
-#: that run at the same time on one broker; each needs a file descriptor. Others wait
+#: that run at the same time on one broker, each with a thread and two file descriptors. Others wait
 WEBHOOK_CALLS_MAX: Final = 256
 #: the same of one user, so that its slow receivers do not delay others
 WEBHOOK_CALLS_PER_USER_MAX: Final = 32
