@@ -1,10 +1,10 @@
 """The history for the charts of the console."""
 
-from broker_node.monitor.history import POINTS, SPANS_S, History
+from broker_node.monitor.history import POINTS, RATES, SPANS_S, History
 
 
 def _broker(uptime_s: float, sent: int) -> dict[str, float]:
-    return {"uptime_s": uptime_s, "sent": sent, "delivered": 0, "acknowledged": 0}
+    return dict.fromkeys(RATES, 0) | {"uptime_s": uptime_s, "sent": sent}
 
 
 def test_brokers_that_leave_and_return_cause_no_peak() -> None:
