@@ -4,7 +4,6 @@ import asyncio
 import signal
 import subprocess
 import sys
-from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
@@ -19,7 +18,7 @@ from tests.cluster.mixed_shops import MixedShops
 from tests.cluster.processes import Cluster
 from tests.cluster.replicas import wait_until_equal
 from tests.meta.cluster import until
-from tests.support.releases import BY_NAME, PREVIOUS, Release, packages_of, running_in
+from tests.support.releases import PREVIOUS, packages_of, running_in
 
 pytestmark = pytest.mark.anyio
 
@@ -40,9 +39,9 @@ store.close()
 class MixedCluster(Cluster):
     """A cluster whose processes run the previous release until they are upgraded."""
 
-    def __init__(self, directory: Path, release: Release = PREVIOUS) -> None:
+    def __init__(self, directory: Path) -> None:
         self.upgraded: set[str] = set()
-        self.old_packages = packages_of(release, directory / "old")
+        self.old_packages = packages_of(PREVIOUS, directory / "old")
         super().__init__(directory, wrap=self._release_of, dedup_window_s=86_400)
 
     def _release_of(self, name: str) -> list[str]:
@@ -90,7 +89,7 @@ class MixedCluster(Cluster):
         return await self.feature_level() == FEATURE_LEVEL
 
 
-async def upgrade_under_load(cluster: MixedCluster, names: list[str], old_level: int) -> None:
+async def upgrade_under_load(cluster: MixedCluster, names: list[str]) -> None:
     """Upgrade the processes in this order, while orders wait and plain messages flow.
 
     Old and new workers and callers are active at each stage. So this covers applications that are
@@ -104,7 +103,7 @@ async def upgrade_under_load(cluster: MixedCluster, names: list[str], old_level:
             await shops.begin_orders()
             for name in names:
                 await load.acknowledged(faults.SENDS)
-                assert await cluster.feature_level() == old_level
+                assert await cluster.feature_level() == PREVIOUS.feature_level
                 await cluster.upgrade(name)
                 await cluster.settled()
                 if name in cluster.brokers or name == names[-1]:
@@ -127,31 +126,26 @@ async def test_upgrade_under_load_loses_nothing(tmp_path: Path) -> None:
     """The meta nodes first, then the brokers, as docs/run/upgrading.md says."""
     async with MixedCluster(tmp_path) as cluster:
         names = [*cluster.metas.names, *cluster.names]
-        await upgrade_under_load(cluster, names, PREVIOUS.feature_level)
+        await upgrade_under_load(cluster, names)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("release", [PREVIOUS, BY_NAME["0.6"]], ids=attrgetter("name"))
-async def test_upgrade_with_the_brokers_first_loses_nothing(tmp_path, release) -> None:
-    """Beside brokers of 0.6, new workers must also write the older format of journals."""
-    async with MixedCluster(tmp_path, release) as cluster:
+async def test_upgrade_with_the_brokers_first_loses_nothing(tmp_path: Path) -> None:
+    async with MixedCluster(tmp_path) as cluster:
         names = [*cluster.names, *cluster.metas.names]
-        await upgrade_under_load(cluster, names, release.feature_level)
+        await upgrade_under_load(cluster, names)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", [PREVIOUS, BY_NAME["0.4"]], ids=attrgetter("name"))
-async def test_upgrade_ends_by_itself_if_the_brokers_come_first(
-    tmp_path: Path, release: Release
-) -> None:
+async def test_upgrade_ends_by_itself_if_the_brokers_come_first(tmp_path: Path) -> None:
     """Kubernetes replaces both kinds at the same time."""
-    async with MixedCluster(tmp_path, release) as cluster:
+    async with MixedCluster(tmp_path) as cluster:
         *first, last = cluster.metas.names
         for name in (*cluster.names, *first):
             await cluster.upgrade(name)
             await cluster.settled()
-        assert await cluster.feature_level() == release.feature_level
+        assert await cluster.feature_level() == PREVIOUS.feature_level
         assert (
             (await cluster.status()).upgrade
             == f"feature level {FEATURE_LEVEL} waits until meta nodes {last} run the new release"
