@@ -11,8 +11,10 @@ Arguments and headers are compared as `Texts`. Each text begins with its type: `
 for a number, and otherwise the letter of AMQP. Bindings are stored in this form.
 """
 
+import struct
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any, Final
 
 from pamqp import decode, encode
@@ -33,6 +35,7 @@ from mq9.errors import error
 # The values of x-match. Only those with "-with-x" compare the arguments that begin with "x-".
 _MODES: Final = ("Sall", "Sany", "Sall-with-x", "Sany-with-x")
 _DEFAULT_MODE: Final = "Sall"
+NESTED: Final = ("A", "F")  # the texts of arrays and tables
 _ANY_VALUE: Final = "V"  # An argument of the type void only demands that the header exists.
 
 
@@ -77,8 +80,27 @@ def _has_headers(arguments: Texts, headers: Mapping[str, str]) -> bool:
         for name, value in arguments
         if name != "x-match" and (compares_x or not name.startswith("x-"))
     )
-    found = (name in headers and value in (headers[name], _ANY_VALUE) for name, value in wanted)
+    found = (name in headers and _accepts(value, headers[name]) for name, value in wanted)
     return any(found) if mode.startswith("Sany") else all(found)
+
+
+def _accepts(argument: str, header: str) -> bool:
+    if argument in (header, _ANY_VALUE):
+        return True
+    is_nested = argument.startswith(NESTED) and header.startswith(NESTED)
+    # A number has 2 to 9 bytes, so a longer header differs. It would be slow to decode.
+    can_be_equal = is_nested and len(header) <= 5 * len(argument)
+    return can_be_equal and _in_one_width(argument) == _in_one_width(header)
+
+
+@lru_cache(maxsize=32)  # Each binding of an exchange asks for the same header.
+def _in_one_width(text: str) -> str:
+    """Encode an array or a table again, because libraries choose the widths of its numbers."""
+    try:
+        value = decode.embedded_value(text.encode("latin-1"))[1]
+        return encode.encode_table_value(value).decode("latin-1")
+    except TypeError, ValueError, ArithmeticError, OSError, struct.error:
+        return text  # A malformed value equals only itself.
 
 
 @dataclass(slots=True, eq=False)

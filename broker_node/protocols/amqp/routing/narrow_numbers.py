@@ -9,6 +9,7 @@ from typing import Any
 
 from pamqp import decode
 
+from broker_node.protocols.amqp.routing.matching import NESTED
 from broker_node.protocols.amqp.routing.model import Texts
 
 
@@ -25,7 +26,7 @@ def _values(texts: Texts) -> dict[str, Any]:
 
 
 def _value(text: str) -> Any:
-    if text.startswith(("A", "F")):
+    if text.startswith(NESTED):
         return decode.embedded_value(text.encode("latin-1"))[1]
     is_fraction = text.startswith("N") and not text[1:].lstrip("-").isdigit()
     return float(text[1:]) if is_fraction else text

@@ -6,7 +6,8 @@ import pytest
 from pamqp.commands import Exchange, Queue
 
 from broker_node.base.coroutines import spawn
-from broker_node.protocols.amqp.routing.matching import texts_of_arguments, texts_of_table
+from broker_node.protocols.amqp.routing.matching import Bindings, texts_of_arguments, texts_of_table
+from broker_node.protocols.amqp.routing.model import Binding, Declared
 
 
 def test_fraction_of_a_binding_equals_that_of_a_header():
@@ -14,9 +15,21 @@ def test_fraction_of_a_binding_equals_that_of_a_header():
     assert texts_of_arguments({"n": 0.1}) == texts_of_table(header)
 
 
+NARROW, WIDE = "A\0\0\0\x02b\x01", "A\0\0\0\x05I\0\0\0\x01"  # both are [1]
+
+
+@pytest.mark.parametrize("argument", [NARROW, WIDE], ids=["stored", "new"])
+def test_numbers_in_an_array_match_in_any_width(argument):
+    bindings = Bindings(Declared(options={"type": "headers"}))
+    bindings.add(Binding(b"q", arguments=(("n", argument),)))
+    headers = [NARROW, WIDE, "A\0\0\0\x02b\x02", "A\0\0\0\x02?\x01", "A\0\0\0\x09I"]
+    matches = [bool(bindings.match([""], (("n", each),))) for each in headers]
+    assert matches == [True, True, False, False, False]
+
+
 @pytest.mark.parametrize(
     ("stored", "value", "other"),
-    [("N0.10000000149011612", 0.1, 0.2), ("A\0\0\0\x02b\x01", [1], [2]), ("N7", 7, 1e300)],
+    [("N0.10000000149011612", 0.1, 0.2), (NARROW, [1], [2]), ("N7", 7, 1e300)],
     ids=["fraction", "array", "integer"],
 )
 def test_stored_binding_can_be_unbound(one, stored, value, other):
