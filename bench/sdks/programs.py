@@ -46,7 +46,7 @@ def _program(language: str, build: Path) -> Program:
         str(build / "source"),
     )
     if language == "js":
-        packages = ("@nats-io/jetstream@3.4.0", "@nats-io/transport-node@3.4.0", sdk)
+        packages = ("@nats-io/jetstream@3.5.0", "@nats-io/transport-node@3.5.0", sdk)
         install = (
             "npm",
             "install",
