@@ -42,7 +42,6 @@ x-member: &member
 
 x-meta-environment: &meta-environment
   MQ9_META_MEMBERS: meta1=meta1,meta2=meta2,meta3=meta3
-  MQ9_EDITION: ${MQ9_EDITION:-}
   MQ9_META_ALLOW_NETWORK_DISK: ${MQ9_ALLOW_NETWORK_DISK:-false}
   MQ9_META_HOST: 0.0.0.0
   MQ9_META_RAFT_HOST: 0.0.0.0
@@ -75,7 +74,6 @@ x-meta: &meta
 
 x-broker-environment: &broker-environment
   MQ9_META: meta1:9323,meta2:9323,meta3:9323
-  MQ9_EDITION: ${MQ9_EDITION:-}
   MQ9_ALLOW_NETWORK_DISK: ${MQ9_ALLOW_NETWORK_DISK:-false}  # volumes on NFS or SMB can corrupt the data
   MQ9_FIRST_BROKER: broker1
   MQ9_PEER_HOST: 0.0.0.0
@@ -217,7 +215,6 @@ services:
       MQ9_TOKEN: ${MQ9_TOKEN:-}
       MQ9_PASSWORD_ALTERNATE: ${MQ9_PASSWORD_ALTERNATE:-}
       MQ9_TOKEN_ALTERNATE: ${MQ9_TOKEN_ALTERNATE:-}
-      MQ9_EDITION: ${MQ9_EDITION:-}
       MQ9_ALLOW_NETWORK_DISK: ${MQ9_ALLOW_NETWORK_DISK:-false}
       MQ9_OPEN: "true"
     healthcheck:

@@ -87,11 +87,10 @@ groups:
           summary: "{{ $labels.instance }} has corrupt records: see its log, and run `mq9 verify`"
       - alert: Mq9DiskAlmostFull
         # Acknowledged messages and finished tasks count as available. The second line is for other
-        # programs on the same disk, and the third for brokers of release 0.7.
+        # programs on the same disk.
         expr: >-
           mq9_disk_available_bytes < 0.5 * mq9_disk_reserve_bytes
           or mq9_disk_free_bytes < 0.25 * mq9_disk_reserve_bytes
-          or (mq9_disk_free_bytes < 1.5 * mq9_disk_reserve_bytes unless mq9_disk_available_bytes)
         for: 10m
         labels: { severity: warning }
         annotations:

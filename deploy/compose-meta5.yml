@@ -7,7 +7,6 @@
 # docker compose exec broker1 mq9-entrypoint cluster meta remove meta4 meta5
 x-environment: &environment
   MQ9_META_JOIN: "true"
-  MQ9_EDITION: ${MQ9_EDITION:-}
   MQ9_META_ALLOW_NETWORK_DISK: ${MQ9_ALLOW_NETWORK_DISK:-false}
   MQ9_META_HOST: 0.0.0.0
   MQ9_META_RAFT_HOST: 0.0.0.0

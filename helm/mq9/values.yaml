@@ -6,9 +6,6 @@ mode: cluster
 # to false only to repair a release.
 upgradeChecks: true
 
-# "0.8" or "0.7": brokers and meta nodes keep the behavior that programs of this release expect (docs/reference/compatibility.md).
-edition: ""
-
 # Let brokers and meta nodes start on volumes of a network file system, such as NFS, EFS or Azure Files. It can corrupt the data.
 allowNetworkDisk: false
 

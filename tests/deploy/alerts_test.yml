@@ -30,7 +30,7 @@ tests:
       - { series: 'mq9_meta_jobs_stalled{instance="m2"}', values: "0x3 2x17" }
       - { series: 'mq9_meta_missing_brokers{instance="m2", rebuild="blocked"}', values: "0x3 1x17" }
       - { series: 'mq9_meta_missing_brokers{instance="m2", rebuild="done"}', values: "1x20" }
-      - { series: 'mq9_disk_free_bytes{instance="b1"}', values: "1000x3 140x20" }
+      - { series: 'mq9_disk_available_bytes{instance="b1"}', values: "1000x3 40x20" }
       - { series: 'mq9_disk_reserve_bytes{instance="b1"}', values: "100x20" }
       - { series: 'mq9_cluster_clock_error_seconds{instance="b1"}', values: "0.1x3 -3600x20" }
       - { series: 'mq9_oldest_message_age_seconds{instance="b1"}', values: "10x3 4000x20" }

@@ -328,11 +328,8 @@ def test_settings_that_contradict_each_other_are_refused(values: Manifest, text:
         _render(values)
 
 
-def test_edition_reaches_all_servers() -> None:
-    """Without quotes, it is a number in a values file."""
-    manifests = rendered({"edition": 0.8, "stateless": {"replicas": 1}})
-    servers = [*of_kind(manifests, "StatefulSet"), *of_kind(manifests, "Deployment")]
-    containers = [each["spec"]["template"]["spec"]["containers"][0] for each in servers]
-    assert [environment(each, "pod-0")["MQ9_EDITION"] for each in containers] == ["0.8"] * 3
+def test_reused_values_may_have_an_empty_edition() -> None:
+    """`helm upgrade --reuse-values` brings the defaults of the installed chart."""
+    assert rendered({"edition": ""})
     with pytest.raises(RejectedError, match="edition"):
-        rendered({"edition": "0.6"})
+        rendered({"edition": "0.8"})

@@ -3,6 +3,8 @@
 import json
 import os
 import subprocess
+from contextlib import nullcontext
+from copy import deepcopy
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -12,6 +14,7 @@ import pytest
 from meta_service.api.v1 import meta_pb2 as meta
 from meta_service.settings import MetaSettings, parse_nodes
 from meta_service.settings import resolve as resolve_meta
+from mq9.common.config.features import FLOOR_RELEASE
 from tests.deploy.composition import program_path
 from tests.deploy.kube import upgraded
 from tests.deploy.rendering import (
@@ -349,3 +352,19 @@ async def test_hook_stops_the_removal_of_a_broker_without_a_drain(tmp_path: Path
             await client.admin(meta.AdminRequest(drain=meta.Drain(node=name)))
         assert check().returncode == 0
         assert f"drain --wait {holder}" in check(holder).stderr
+
+
+@pytest.mark.parametrize(
+    ("version", "metas", "is_refused"),
+    [("0.10.0", 3, True), ("0.9.0", 3, True), ("0.10.0", 0, False), ("0.11.0", 3, False)],
+)
+def test_rolling_upgrade_comes_from_the_floor(
+    default_release: list[Manifest], version: str, metas: int, is_refused: bool
+) -> None:
+    objects = deepcopy(default_release)
+    (meta_nodes,) = of_kind(objects, "StatefulSet", "meta")
+    meta_nodes["metadata"]["labels"]["app.kubernetes.io/version"] = version
+    meta_nodes["spec"]["replicas"] = metas
+    refusal = pytest.raises(RejectedError, match=f"Upgrade to release {FLOOR_RELEASE} first")
+    with refusal if is_refused else nullcontext():
+        assert upgraded(objects, CHANGED)

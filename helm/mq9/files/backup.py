@@ -23,7 +23,6 @@ from urllib.parse import urlencode
 from websockets.exceptions import InvalidStatus, WebSocketException
 from websockets.sync.client import ClientConnection, connect
 
-# This is the path of release 0.9, so that the program also runs in its image.
 from broker_node.maintenance.backup_moment import Part, back_up_parts, finish_parts, remote_part
 from mq9.errors import Mq9Error, error
 

@@ -17,8 +17,8 @@ def main() -> None:
     done = subprocess.run(STATUS, stdout=subprocess.PIPE, text=True, check=False)  # noqa: S603  # a constant
     if not done.stdout:
         sys.exit(
-            "The meta service does not say whether the brokers are drained, so nothing was changed. After an upgrade from an "
-            "earlier chart, remove brokers in a second upgrade. If they are drained, --no-hooks skips this check."
+            "The meta service does not say whether the brokers are drained, so nothing was changed. "
+            "If they are drained, --no-hooks skips this check."
         )
     remedies = [
         f"{broker['id']} has {slots} slots{'' if broker['draining'] else ' and is not drained'}. Run:\n"

@@ -12,7 +12,6 @@ import time
 from pathlib import Path
 from typing import Final
 
-# This is the path of release 0.9, so that the program also runs in its image.
 from broker_node.maintenance.restore_merge import has_data
 
 MQ9: Final = [sys.executable, "-m", "mq9.cli"]

@@ -67,7 +67,7 @@ spec:
         {{- if .Values.allowNetworkDisk }}
         {{- $settings = merge (dict "allow_network_disk" true) $settings }}
         {{- end }}
-        {{- $own := print (include "mq9.brokerEnv" $role) (include "mq9.editionEnv" .) (include "mq9.settings" (dict "prefix" "MQ9_" "settings" $settings)) }}
+        {{- $own := print (include "mq9.brokerEnv" $role) (include "mq9.settings" (dict "prefix" "MQ9_" "settings" $settings)) }}
         {{- include "mq9.env" (dict "own" $own "extra" $values.extraEnv) | nindent 8 }}
       ports:
         - name: client
@@ -229,7 +229,7 @@ spec:
   value: {{ $host }}:9324
 {{- if ne $advertise "pods" }}
 - name: MQ9_CLIENT_ADVERTISE
-  value: {{ ternary "none.invalid:4222" $advertise (eq $advertise "none") | quote }}  # older images accept only HOST:PORT
+  value: {{ $advertise | quote }}
 {{- else if not $isStateless }}
 - name: MQ9_CLIENT_ADVERTISE
   value: {{ $host }}:4222

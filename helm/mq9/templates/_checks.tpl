@@ -87,6 +87,21 @@
 {{- end }}
 {{- end }}
 
+{{/* A rolling upgrade must come from release 0.11 or later. New pods would refuse it too, but only after the old ones have stopped. */}}
+{{- define "mq9.checkFloor" -}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "mq9.meta" .) }}
+{{- $installed := dig "metadata" "labels" "app.kubernetes.io/version" "" . }}
+{{- if and .spec.replicas $installed (semverCompare "<0.11.0-0" $installed) }}
+{{- fail (printf "the installed chart is of release %s, and its pods cannot work with those of this one. Upgrade to release 0.11 first. Or pause the service: %s" $installed (include "mq9.restartAll" $)) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* How to make a change that needs a pause of the service. */}}
+{{- define "mq9.restartAll" -}}
+upgrade with upgradeChecks=false, and then run `kubectl delete pods -n {{ .Release.Namespace }} -l app.kubernetes.io/instance={{ .Release.Name }},app.kubernetes.io/part-of=mq9`
+{{- end }}
+
 {{/* With another name, the release would get new volumes, and Helm would delete the pods that have the data. */}}
 {{- define "mq9.checkName" -}}
 {{- $name := include "mq9.broker" . }}
@@ -128,7 +143,7 @@
 {{/* A new pod must be able to talk to the old ones. Otherwise it never becomes ready, and the update stops. */}}
 {{- define "mq9.checkClusterAccess" -}}
 {{- $namespace := .Release.Namespace }}
-{{- $remedy := printf "This change needs a pause of the service: upgrade with upgradeChecks=false, and then run `kubectl delete pods -n %s -l app.kubernetes.io/instance=%s,app.kubernetes.io/part-of=mq9`" $namespace .Release.Name }}
+{{- $remedy := printf "This change needs a pause of the service: %s" (include "mq9.restartAll" .) }}
 {{- with lookup "apps/v1" "StatefulSet" $namespace (include "mq9.meta" .) }}
 {{- $env := (first .spec.template.spec.containers).env }}
 {{- $hadTls := include "mq9.variable" (dict "env" $env "name" "MQ9_META_TLS_CERT") }}
@@ -144,12 +159,9 @@
 {{- $new := (lookup "v1" "Secret" $namespace $wanted).data | default dict }}
 {{- /* A Secret that does not exist yet can come with this upgrade, from another chart. */}}
 {{- $isKnown := and $old (or $new (not $.Values.cluster.existingSecret)) }}
-{{- /* Each side must accept what the other one sends. Pods of earlier charts have no alternate. */}}
+{{- /* Each side must accept what the other one sends. */}}
 {{- $alternate := printf "%s-alternate" $source.key }}
-{{- $oldAccepted := list (get $old $source.key) }}
-{{- if contains $alternate (toJson $env) }}
-{{- $oldAccepted = append $oldAccepted (get $old $alternate) }}
-{{- end }}
+{{- $oldAccepted := list (get $old $source.key) (get $old $alternate) }}
 {{- $newAccepted := list (get $new $source.key) (get $new $alternate) }}
 {{- $oldAcceptsNew := has (get $new $source.key) $oldAccepted }}
 {{- $newAcceptsOld := has (get $old $source.key) $newAccepted }}

@@ -153,14 +153,6 @@ app.kubernetes.io/part-of: mq9
 {{- end }}
 {{- end }}
 
-{{/* The variable for the value `edition`, if it is set. */}}
-{{- define "mq9.editionEnv" -}}
-{{- with .Values.edition }}
-- name: MQ9_EDITION
-  value: {{ toString . | quote }}
-{{- end }}
-{{- end }}
-
 {{/* All variables of a container, each once: extraEnv has precedence. Argument: (dict "own" YAML "extra" extraEnv). */}}
 {{- define "mq9.env" -}}
 {{- $extra := default list .extra }}

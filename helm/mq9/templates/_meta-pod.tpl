@@ -32,7 +32,7 @@ spec:
         {{- if .Values.allowNetworkDisk }}
         {{- $settings = merge (dict "allow_network_disk" true) $settings }}
         {{- end }}
-        {{- $own := print (include "mq9.metaEnv" .) (include "mq9.editionEnv" .) (include "mq9.settings" (dict "prefix" "MQ9_META_" "settings" $settings)) }}
+        {{- $own := print (include "mq9.metaEnv" .) (include "mq9.settings" (dict "prefix" "MQ9_META_" "settings" $settings)) }}
         {{- include "mq9.env" (dict "own" $own "extra" .Values.meta.extraEnv) | nindent 8 }}
       ports:
         - name: api

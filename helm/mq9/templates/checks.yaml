@@ -6,6 +6,7 @@
 {{- include "mq9.checkMembers" . }}
 {{- include "mq9.checkVolumes" (dict "root" . "component" "broker" "name" (include "mq9.broker" .)) }}
 {{- if include "mq9.isCluster" . }}
+{{- include "mq9.checkFloor" . }}
 {{- include "mq9.checkSlots" . }}
 {{- include "mq9.checkClusterAccess" . }}
 {{- include "mq9.checkVolumes" (dict "root" . "component" "meta" "name" (include "mq9.meta" .)) }}
