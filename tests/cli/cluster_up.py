@@ -9,7 +9,6 @@ from typing import Any
 from broker_node.maintenance.cluster_files import load, lock_owner
 from meta_service.api.client import Access, MetaClient
 from meta_service.api.v1 import meta_pb2 as meta
-from mq9.common.config.features import FEATURE_LEVEL
 from tests.cli.conftest import COMMAND, Cli, Result, environment
 from tests.meta.cluster import register_linked, until
 from tests.support.ports import prepare_cluster
@@ -82,7 +81,7 @@ def end(up: Up) -> None:
     assert "Traceback" not in up.process.log, up.process.log
 
 
-def register(up: Up, *names: str, feature_level: int = FEATURE_LEVEL) -> None:
+def register(up: Up, *names: str, feature_level: int = 0) -> None:
     """Register brokers that do not run. With three of them, the slots have leaders."""
 
     async def work(client: MetaClient) -> None:

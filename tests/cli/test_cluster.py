@@ -24,7 +24,7 @@ from meta_service.api.client import MetaClient
 from meta_service.api.summary import summary
 from meta_service.api.v1 import meta_pb2 as meta
 from mq9.cli.common import exits
-from mq9.common.config.features import SHARDS
+from mq9.common.config.features import FEATURE_LEVEL, SHARDS
 from mq9.errors import Mq9Error
 from tests.cli.cluster_up import SLOTS, Up, end, register, start
 from tests.cli.conftest import COMMAND, Cli, environment
@@ -421,20 +421,21 @@ def test_restored_cluster_continues_from_the_backup(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_status_shows_meta_nodes_brokers_and_slots(three: Up) -> None:
-    status = three.status()
+def test_status_shows_meta_nodes_brokers_and_slots(up: Up) -> None:
+    register(up, "b1", "b2", "b3", feature_level=FEATURE_LEVEL)
+    status = up.status()
     assert status["cluster"]["slots"] == SLOTS
     assert [(node["node"], node["role"]) for node in status["meta"]] == [("meta1", "leader")]
     assert [broker["id"] for broker in status["brokers"]] == ["b1", "b2", "b3"]
     assert sum(broker["leads"] for broker in status["brokers"]) == SLOTS
     assert sum(broker["follows"] for broker in status["brokers"]) == 2 * SLOTS
     assert all(sorted(slot["in_sync"]) == ["b1", "b2", "b3"] for slot in status["slots"])
-    lines = three.ok("cluster", "status").lines
+    lines = up.ok("cluster", "status").lines
     assert lines[0] == f"healthy: 3 brokers serve {SLOTS} slots with 3 replicas each"
     assert lines[1].startswith("meta1\t127.0.0.1:")
     assert lines[2].startswith("b1\talive\tb1:2\tb1:1\t-\t")
     assert "under replicated\t0" in lines
-    assert len(three.ok("cluster", "status", "--slots").lines) == len(lines) + SLOTS
+    assert len(up.ok("cluster", "status", "--slots").lines) == len(lines) + SLOTS
 
 
 @pytest.mark.slow
@@ -481,7 +482,7 @@ def test_check_cluster(up: Up) -> None:
     done = up("check", "cluster")
     assert (done.code, done.out.split(":")[0]) == (2, "cluster CRITICAL")
     assert f"not_writable={SLOTS};;0" in done.out
-    register(up, "b1", "b2", "b3")
+    register(up, "b1", "b2", "b3", feature_level=FEATURE_LEVEL)
     assert up.ok("check", "cluster").out.startswith(
         "cluster OK: everything is within its limits | not_writable=0;;0 "
     )
