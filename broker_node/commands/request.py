@@ -217,9 +217,6 @@ class Broker(Protocol):
     @property
     def is_writable(self) -> bool: ...
 
-    @property
-    def feature_level(self) -> int: ...
-
     def route(self, subject: bytes) -> Route:
         """Resolve a subject to its command and argument."""
 

@@ -650,11 +650,6 @@ class Broker:
                 self.on_failure(request, error("INTERNAL"))
             return len(burst)
 
-    @property
-    def feature_level(self) -> int:
-        """The newest feature level that all brokers of the cluster support."""
-        return self.cluster.feature_level
-
     def route(self, subject: bytes) -> Route:
         """Return the route of a subject. It is cached, because clients repeat few subjects."""
         route = self.routes.get(subject)

@@ -24,10 +24,6 @@ class Cluster(AllBrokers, Protocol):
         """The partition of all slots; None in a cluster."""
 
     @property
-    def feature_level(self) -> int:
-        """The newest features that all brokers support (mq9/common/config/features.py)."""
-
-    @property
     def staged_bytes(self) -> int:
         """The size of this broker's changes that are not durable, or not replicated, yet."""
 

@@ -125,9 +125,7 @@ class LargeObjects:
         """Return the bytes of a part, or None if it is missing."""
         return _read(backend, part_key(header.mailbox, header.number, part))
 
-    def put(
-        self, mailbox: Mailbox, digest: bytes, part: int, data: bytes, account: str | None
-    ) -> None:
+    def put(self, mailbox: Mailbox, digest: bytes, part: int, data: bytes, account: str) -> None:
         """Stage a new part of an object that is not closed.
 
         The whole upload counts for the account of its latest part.

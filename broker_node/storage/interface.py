@@ -34,7 +34,7 @@ class Table(IntEnum):
     STATE = 2  # mailbox u64 -> last id, counts, bytes
     MESSAGE = 3  # mailbox u64, tier u8, msg_id u64 -> message
     KEY = 4  # mailbox u64, key digest -> tier, msg_id of the newest message of the key
-    DEDUP = 5  # mailbox u64, idempotency id -> msg_id: for brokers of feature level 2
+    DEDUP = 5  # mailbox u64, idempotency id -> msg_id: old rows, see mailbox/older_ids.py
     EXPIRY = 6  # slot u16, time_ms u64, kind u8, key of the expiring row -> empty
     DELAYED = 7  # mailbox u64, due_ms u64, sequence u64 -> message
     GROUP = 8  # mailbox u64, group name -> group id, floors

@@ -27,13 +27,7 @@ const LIMITS = {
   ], // it may not exist yet
 };
 const WEBHOOK_COLUMNS = ["URL", "Outcome", "#Last call", "#Calls", "#Failed"];
-const ifAny = unless(
-  "FORBIDDEN",
-  "UNKNOWN_COMMAND",
-  "WEBHOOK_NOT_FOUND",
-  "INVALID_REQUEST",
-  "INVALID_ADDRESS",
-);
+const ifAny = unless("FORBIDDEN", "WEBHOOK_NOT_FOUND", "INVALID_REQUEST", "INVALID_ADDRESS");
 
 /** The sections for the page of a mailbox, as far as it has these things and the user may see them. */
 export async function deliverySections(address, box, refresh) {

@@ -7,7 +7,7 @@ import { ENDED } from "./states.js";
 import { h, plural } from "./ui.js";
 
 const TITLE = "Remove the mailbox";
-const ifAny = unless("UNKNOWN_COMMAND", "WEBHOOK_NOT_FOUND", "INVALID_REQUEST", "INVALID_ADDRESS");
+const ifAny = unless("WEBHOOK_NOT_FOUND", "INVALID_REQUEST", "INVALID_ADDRESS");
 const FORBIDDEN = Symbol("the user may not count these");
 const orForbidden = (failure) => unless("FORBIDDEN")(failure) ?? FORBIDDEN;
 

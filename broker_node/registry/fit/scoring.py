@@ -99,14 +99,14 @@ def by_words(wanted: RequestWords, abilities: list[Ability]) -> Evidence:
     """Score a card without a model. Each ability counts together with the description."""
     in_description = wanted.stems & abilities[0].terms
     scores = [
-        keyword_score(wanted, in_description | (wanted.stems & each.terms))
+        _keyword_score(wanted, in_description | (wanted.stems & each.terms))
         + _named_bonus(wanted, each)
         for each in abilities
     ]
     return _evidence(wanted, abilities, scores)
 
 
-def keyword_score(wanted: RequestWords, common: set[str]) -> float:
+def _keyword_score(wanted: RequestWords, common: set[str]) -> float:
     """Return the score of a card that has these stems of the request, if no model works."""
     if not common:
         return 0.0
