@@ -10,35 +10,31 @@ The author of a URL must not be able to reach the private network of the user. T
 - Each redirect passes the same checks, and it must not lead from https to http.
 - Size and time are limited.
 
-This is blocking code for the command line.
+This is blocking code for the command line, which has urllib3 but not aiohttp.
 """
 
 import ipaddress
+import socket
 from collections.abc import Callable
-from functools import partial
+from contextlib import suppress
 from typing import Final, NamedTuple
-from urllib.parse import urljoin, urlsplit
+from urllib.parse import SplitResult, urljoin, urlsplit
+
+import urllib3
 
 from mq9.cards.documents import ENDINGS
 from mq9.common.base.clock import Clock
 from mq9.common.net import networks
-from mq9.common.net.http_request import (
-    Request,
-    RequestFailed,
-    Response,
-    UnknownHost,
-    Url,
-    sending,
-    split_url,
-)
 from mq9.errors import Mq9Error, error
 
 # A2A 0.3 and later; 0.2
 WELL_KNOWN: Final = ("/.well-known/agent-card.json", "/.well-known/agent.json")
 DOCUMENT_BYTES_MAX: Final = 1024 * 1024
-TIMEOUT_S: Final = 10.0  # for the whole import with name lookups, redirects and both URLs
+TIMEOUT_S: Final = 10.0  # for the whole import with redirects and both URLs
 REDIRECTS_MAX: Final = 3
-_HEADERS: Final = {"Accept": "application/json, */*;q=0.8"}
+_HEADERS: Final = {"Accept": "application/json, */*;q=0.8", "User-Agent": "mq9"}
+_CONNECT_S: Final = 3.0  # for an address of a host that has another one
+_READ_BYTES: Final = 16 * 1024
 _REDIRECTS: Final = (301, 302, 303, 307, 308)
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
@@ -130,8 +126,7 @@ def _place(url: str) -> str:
 def _get(url: str, is_allowed: IsAllowed, deadline: _Deadline) -> tuple[int, bytes]:
     """Send a GET request and follow redirects. Returns the status and the body."""
     for _ in range(REDIRECTS_MAX + 1):
-        status, headers, body = _request(url, is_allowed, deadline)
-        location = headers.get("Location")
+        status, location, body = _request(url, is_allowed, deadline)
         if status not in _REDIRECTS or not location:
             return status, body
         target_url = urljoin(url, location)
@@ -141,43 +136,84 @@ def _get(url: str, is_allowed: IsAllowed, deadline: _Deadline) -> tuple[int, byt
     raise error("UNAVAILABLE", reason=f"more than {REDIRECTS_MAX} redirects")
 
 
-def _request(url: str, is_allowed: IsAllowed, deadline: _Deadline) -> Response:
-    """Send one GET request, and convert its failures."""
-    parts, left_s = _split(url), deadline.left_s(url)
-    request = Request("GET", parts, _HEADERS, reply_bytes_max=DOCUMENT_BYTES_MAX + 1)
+def _request(url: str, is_allowed: IsAllowed, deadline: _Deadline) -> tuple[int, str, bytes]:
+    """Send a GET request. Returns the status, the Location header and the body."""
+    parts = _split(url)
+    addresses = _checked_addresses(parts.hostname or "", is_allowed)
     try:
-        with sending(request, partial(_checked, parts.host, is_allowed), left_s) as pending:
-            response = pending.result(left_s)
-    except TimeoutError:
+        for address in addresses[:-1]:
+            with suppress(urllib3.exceptions.ConnectTimeoutError):  # also for a refusal
+                return _request_at(address, parts, deadline, _CONNECT_S)
+        return _request_at(addresses[-1], parts, deadline, deadline.timeout_s)
+    except urllib3.exceptions.ReadTimeoutError:
         raise deadline.missed(url) from None
-    except UnknownHost as failure:
-        reason = f"{parts.host} cannot be resolved: {failure.__cause__}"
-        raise error("UNAVAILABLE", reason=reason) from None
-    except RequestFailed as failure:
-        cause = failure.__cause__
-        detail = f": {type(cause).__name__} {cause}" if cause else ""
-        raise error("UNAVAILABLE", reason=f"{url}: {failure}{detail}") from None
-    if len(response.body) > DOCUMENT_BYTES_MAX:
-        raise error("PAYLOAD_TOO_LARGE", size=len(response.body), limit=DOCUMENT_BYTES_MAX)
-    return response
+    except (urllib3.exceptions.HTTPError, OSError, ValueError) as failure:
+        cause = failure.__cause__ or failure
+        raise error("UNAVAILABLE", reason=f"{url}: {type(cause).__name__} {cause}") from None
 
 
-def _split(url: str) -> Url:
+def _request_at(
+    address: str, parts: SplitResult, deadline: _Deadline, connect_s: float
+) -> tuple[int, str, bytes]:
+    """Connect to `address`. The certificate and the Host header use the name of the host."""
+    url = parts.geturl()
+    pool = (
+        urllib3.HTTPSConnectionPool(
+            address, parts.port or 443, server_hostname=_ascii(parts.hostname or "")
+        )
+        if parts.scheme == "https"
+        else urllib3.HTTPConnectionPool(address, parts.port or 80)
+    )
+    with (
+        pool,
+        pool.urlopen(
+            "GET",
+            (parts.path or "/") + (f"?{parts.query}" if parts.query else ""),
+            headers={"Host": _ascii(parts.netloc), **_HEADERS},
+            timeout=urllib3.Timeout(total=deadline.left_s(url), connect=connect_s),
+            retries=False,
+            redirect=False,
+            preload_content=False,
+        ) as response,
+    ):
+        body = bytearray()
+        while chunk := response.read1(_READ_BYTES, decode_content=False):
+            body += chunk
+            if len(body) > DOCUMENT_BYTES_MAX:
+                raise error("PAYLOAD_TOO_LARGE", size=len(body), limit=DOCUMENT_BYTES_MAX)
+            left_s = deadline.left_s(url)
+            # The timeout of a socket starts again with each read.
+            if stream := getattr(response.connection, "sock", None):
+                stream.settimeout(left_s)
+        return response.status, response.headers.get("Location", ""), bytes(body)
+
+
+def _ascii(authority: str) -> str:
+    """Convert a host, with or without a port, as `getaddrinfo` does."""
+    host, colon, port = authority.partition(":")
+    return host.encode("idna").decode() + colon + port
+
+
+def _split(url: str) -> SplitResult:
     try:
-        # The package `idna` is no dependency of the command line.
-        parts = split_url(url, lambda host: host.encode("idna"))
+        parts = urlsplit(url)
+        _ = parts.port  # checks it
     except ValueError as failure:
         raise error("INVALID_REQUEST", reason=f"not a URL: {failure}") from None
-    given = urlsplit(url)
-    if given.scheme not in ("http", "https") or not parts.host or given.username is not None:
+    if parts.scheme not in ("http", "https") or not parts.hostname or parts.username is not None:
         raise error("INVALID_REQUEST", reason=f"not an http or https URL: {url}")
     return parts
 
 
-def _checked(host: str, is_allowed: IsAllowed, addresses: list[str]) -> list[str]:
+def _checked_addresses(host: str, is_allowed: IsAllowed) -> list[str]:
     """Return the addresses of a host. Every one must be allowed, because any could be used."""
+    try:
+        infos = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    except (OSError, ValueError) as failure:
+        raise error("UNAVAILABLE", reason=f"{host} cannot be resolved: {failure}") from None
+    addresses = [str(info[4][0]) for info in infos]
     for address in addresses:
-        if not is_allowed(ipaddress.ip_address(address.partition("%")[0])):
+        if not is_allowed(ipaddress.ip_address(address)):
             reason = f"{host} has the address {address}, which is not a public address"
             raise error("FORBIDDEN", reason=reason)
     return addresses

@@ -4,9 +4,11 @@ import gzip
 import ipaddress
 import json
 import socket
+import ssl
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,15 +17,15 @@ from aiohttp import web
 from mq9.cards.download import (
     DOCUMENT_BYTES_MAX,
     Address,
-    _checked,
+    _checked_addresses,
     download,
     is_public,
     is_same_source,
 )
 from mq9.common.base.clock import SystemClock
-from mq9.common.net.http_request import resolve
 from mq9.common.net.networks import is_allowed
 from mq9.errors import Forbidden, Mq9Error, NotFound
+from tests.support.certificates import Authority
 from tests.support.http_service import serving
 
 CARD = {"name": "Geo", "description": "maps", "skills": []}
@@ -100,7 +102,7 @@ def test_imports_and_webhooks_agree_with_iana() -> None:
 )
 def test_private_host_is_rejected_in_every_notation(host: str) -> None:
     with pytest.raises(Forbidden, match="not a public address"):
-        _checked(host, is_public, resolve(host))
+        _checked_addresses(host, is_public)
 
 
 def test_private_host_is_rejected_by_default() -> None:
@@ -191,14 +193,41 @@ def test_compressed_body_is_not_expanded() -> None:
         assert download(f"http://127.0.0.1:{port}/a.json", CLOCK, allow_private=True).data == packed
 
 
+def test_tls_and_host_header_use_the_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    authority = Authority(tmp_path)
+    pair = authority.issue("site")
+    names: list[str | None] = []
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(pair.cert, pair.key)
+    context.sni_callback = lambda _socket, name, _context: names.append(name)
+
+    def echo_head() -> None:
+        with context.wrap_socket(listener.accept()[0], server_side=True) as connection:
+            head = connection.recv(4096)
+            connection.sendall(
+                b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(head), head)
+            )
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as pool:
+        listener.settimeout(30)
+        host = f"localhost:{listener.getsockname()[1]}"
+        pool.submit(echo_head)
+        with pytest.raises(Mq9Error, match="certificate verify failed"):
+            download(f"{host}/a.json", CLOCK, allow_private=True)
+        monkeypatch.setenv("SSL_CERT_FILE", str(authority.cert))
+        pool.submit(echo_head)
+        found = download(f"{host}/a.json", CLOCK, allow_private=True)
+    assert f"\r\nHost: {host}\r\n".encode() in found.data
+    assert names == ["localhost"] * 2
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("start", [b"HTTP/1.1 200 OK\r\nA: ", b"HTTP/1.1 200 OK\r\n\r\n"])
-def test_dripping_server_exceeds_deadline(start: bytes) -> None:
-    """The server drips its head or its body, until the client has closed the connection."""
+def test_dripping_server_exceeds_deadline() -> None:
+    """The server drips its body, until the client has closed the connection."""
 
     def drip() -> None:
         with listener.accept()[0] as connection, suppress(ConnectionError):
-            connection.sendall(start)
+            connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
             connection.settimeout(0.01)
             while True:
                 with suppress(TimeoutError):

@@ -14,10 +14,10 @@ from tests.tidy.sources import CODE, ROOT, Source, imports, python
 # From the lowest layer to the highest: its folders, and the libraries that they may import besides msgspec. A layer imports
 # only itself and lower ones. `*` stands for each other folder or file there.
 LAYERS: Final = {
-    "mq9.* mq9.common mq9.protocol mq9.nats mq9.lmdb_format": "boto3 botocore cryptography idna opentelemetry urllib3",
+    "mq9.* mq9.common mq9.protocol mq9.nats mq9.lmdb_format": "aiohttp boto3 botocore cryptography opentelemetry urllib3 yarl",
     "mq9.access mq9.policy": "cryptography jwt",
     "mq9.monitor": "aiohttp prometheus_client",
-    "mq9.cards": "jwt yaml",
+    "mq9.cards": "jwt urllib3 yaml",
     # The Python client.
     "mq9.client.runtime": "",
     "mq9.client.data": "cryptography opentelemetry pydantic_core",

@@ -749,13 +749,11 @@ WEBHOOKS_MAX: Final = 100_000
 WEBHOOK_URL_CHARS_MAX: Final = 2048
 #: for one call, with the lookup of the name; Standard Webhooks recommends 15 to 30
 WEBHOOK_TIMEOUT_S: Final = 30.0
-# for one address of a host that has another one; TCP repeats a lost packet after 1 s
-WEBHOOK_CONNECT_S: Final = 3.0
-# of the status lines and headers of one call; four times the limit of Node.js
-WEBHOOK_RESPONSE_BYTES_MAX: Final = 64 * 1024
+# of one header field of a response, of which aiohttp accepts 128; Node.js has this limit for all
+WEBHOOK_FIELD_BYTES_MAX: Final = 16 * 1024
 # the longest pause that a receiver can ask for with the header Retry-After
 WEBHOOK_RETRY_AFTER_S_MAX: Final = 3600.0
-#: that run at the same time on one broker, each with a thread and two file descriptors. Others wait
+#: that run at the same time on one broker, each with a connection. Others wait
 WEBHOOK_CALLS_MAX: Final = 256
 #: the same of one user, so that its slow receivers do not delay others
 WEBHOOK_CALLS_PER_USER_MAX: Final = 32

@@ -206,7 +206,9 @@ class ModelService:
         failure = ServiceError(f"status {status} {http.client.responses.get(status, '')}")
         failure.status = status
         failure.is_transient = status in _TRANSIENT or status >= HTTPStatus.INTERNAL_SERVER_ERROR
-        failure.retry_after_s = retry_after_s(response.headers, self._clock.real_ms() / 1000)
+        failure.retry_after_s = retry_after_s(
+            response.headers.items(), self._clock.real_ms() / 1000
+        )
         with suppress(KeyError, ValueError):  # OpenAI and Azure have this more exact header.
             failure.retry_after_s = max(0.0, float(response.headers["retry-after-ms"]) / 1000)
         with suppress(msgspec.DecodeError, ValueError, LookupError, TypeError):

@@ -4,23 +4,23 @@ The function of urllib3 for this ignores the server's clock, and refuses fractio
 """
 
 import re
+from collections.abc import Iterable
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 from typing import Final
 
-from urllib3 import HTTPHeaderDict
-
 _is_seconds: Final = re.compile(r"[0-9]+(?:\.[0-9]+)?").fullmatch
 
 
-def retry_after_s(headers: HTTPHeaderDict, now_s: float) -> float:
+def retry_after_s(headers: Iterable[tuple[str, str]], now_s: float) -> float:
     """The longest pause in `Retry-After`; 0 without a valid one.
 
     A date counts from `Date`, because clocks differ.
     """
-    sent_s = next(filter(None, map(_date_s, headers.getlist("Date")[:1])), now_s)
+    fields = [(name.lower(), value) for name, value in headers]
+    sent_s = _date_s(dict(fields).get("date", "")) or now_s
     pauses = [0.0]
-    for value in headers.getlist("Retry-After"):
+    for value in (value for name, value in fields if name == "retry-after"):
         items = [item.strip() for item in value.split(",")]  # a proxy can join repeated fields
         if all(map(_is_seconds, items)):
             pauses += map(float, items)

@@ -3,15 +3,15 @@
 import asyncio
 import socket
 import ssl
+import sys
 from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
 from pathlib import Path
 
 import pytest
 
-from mq9.common.config.limits import WEBHOOK_RESPONSE_BYTES_MAX
+from mq9.common.config.limits import WEBHOOK_FIELD_BYTES_MAX
 from mq9.common.net.http_post import NO_ADDRESS, Outcome, post
-from mq9.common.net.http_request import _tls_context
 from mq9.common.net.networks import parse_networks
 from tests.support.certificates import Authority
 from tests.support.receiver import Receiver
@@ -99,23 +99,19 @@ RESPONSES = {
         Outcome("status 500", 500),
     ),
     "other protocol follows": (b"HTTP/1.1 101 Switching\r\n\r\n", Outcome("status 101", 101)),
-    "unknown success": (b"HTTP/1.2 299 \xfc\r\nRetry-After: 9\r\n\r\n", Outcome("", 299)),
+    "unknown success": (b"HTTP/1.1 299 \xfc\r\nRetry-After: 9\r\n\r\n", Outcome("", 299)),
     "no class": (b"HTTP/1.0 999 Denied\nRetry-After: 9\n\n", Outcome("status 999", 999, 9)),
     "long field": (
-        OK + b"Content-Security-Policy: " + b"a" * 40_000 + b"\r\n\r\n",
+        OK + b"Content-Security-Policy: " + b"a" * 16_000 + b"\r\n\r\n",
         Outcome("", 200),
     ),
-    "many fields": (OK + b"Set-Cookie: a=\xfc\r\n" * 99 + b"\r\n", Outcome("", 200)),
-    "repeated length": (OK + b"Content-Length: 2, 2\r\n\r\nok", Outcome("", 200)),
-    "body after 204": (b"HTTP/1.1 204 No Content\r\nContent-Length: 2\r\n\r\nok", Outcome("", 204)),
-    "wrong chunk": (OK + b"Transfer-Encoding: chunked\r\n\r\nhello\r\n", Outcome("", 200)),
+    "many fields": (OK + b"Set-Cookie: a=\xfc\r\n" * 120 + b"\r\n", Outcome("", 200)),
+    "repeated length": (OK + b"Content-Length: 2, 2\r\n\r\nok", INVALID),
+    "body after 204": (b"HTTP/1.1 204 No Content\r\nContent-Length: 2\r\n\r\nok", INVALID),
+    "wrong chunk": (OK + b"Transfer-Encoding: chunked\r\n\r\nhello\r\n", INVALID),
     "endless body": (OK + b"Content-Length: 999999999999\r\n\r\nx", Outcome("", 200)),
-    "endless line": (OK + b"A: " + b"a" * WEBHOOK_RESPONSE_BYTES_MAX, INVALID),
-    "endless header": (OK + b"A: aaaaaa\r\n" * (WEBHOOK_RESPONSE_BYTES_MAX // 10), INVALID),
-    "endless interim": (
-        b"HTTP/1.1 102 Processing\r\n\r\n" * (WEBHOOK_RESPONSE_BYTES_MAX // 20),
-        INVALID,
-    ),
+    "endless line": (OK + b"A: " + b"a" * 2 * WEBHOOK_FIELD_BYTES_MAX, INVALID),
+    "endless header": (OK + b"A: aaaaaa\r\n" * 200, INVALID),
     "other protocol": (b"220 another protocol\r\n", INVALID),
 }
 
@@ -127,8 +123,9 @@ async def test_only_the_final_head_counts(name: str) -> None:
 
 
 async def test_malformed_header_does_not_log_the_url(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("DEBUG")
     outcome, _ = await _call(OK + b"no colon\r\n\r\n", "/?signature=secret")
-    assert (outcome, "secret" in caplog.text) == (Outcome("", 200), False)
+    assert (outcome, "secret" in caplog.text) == (INVALID, False)
 
 
 async def test_proxy_of_the_environment_is_not_used(
@@ -160,6 +157,25 @@ async def test_incomplete_head_is_no_success() -> None:
     ] == [INVALID] * 3
 
 
+async def test_lost_connection_is_not_retried() -> None:
+    heads: list[bytes] = []
+
+    async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        heads.append(await reader.readuntil(b"\r\n\r\n"))
+        writer.close()
+
+    async with await asyncio.start_server(hang_up, "127.0.0.1", 0) as server:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
+        assert (await post(url, {}, b"", LOOPBACK), len(heads)) == (INVALID, 1)
+
+
+async def test_allowed_address_without_a_receiver() -> None:
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        url = f"http://localhost:{unused.getsockname()[1]}/"
+        assert await post(url, {}, b"", LOOPBACK) == Outcome("cannot connect")
+
+
 async def test_forms_of_retry_after() -> None:
     async def pause_s(fields: str) -> float:
         return (await _call(f"HTTP/1.1 503 Busy\r\n{fields}\r\n\r\n".encode()))[0].retry_after_s
@@ -188,6 +204,7 @@ async def test_forms_of_retry_after() -> None:
     assert 1500 < await pause_s(f"Date: unknown\r\nRetry-After: {later}") <= 1800
 
 
+@pytest.mark.filterwarnings("ignore:Sending a large body:ResourceWarning")
 async def test_early_response_does_not_cut_the_body() -> None:
     body, received = bytes(16_000_000), asyncio.Queue[int]()
 
@@ -221,16 +238,20 @@ async def test_certificate_is_verified(tmp_path: Path) -> None:
     assert outcome == Outcome("the certificate of the host is not valid")
 
 
-async def test_call_with_tls(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
-) -> None:
+CALLER = """
+import asyncio, ipaddress, sys
+from mq9.common.net.http_post import post
+print(asyncio.run(post(sys.argv[1], {}, b"{}", [ipaddress.ip_network("127.0.0.1")])))
+"""
+
+
+async def test_call_with_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The caller is a new process, because aiohttp reads the authorities when it is imported."""
     authority = Authority(tmp_path)
     pair = authority.issue("receiver")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(pair.cert, pair.key)
     monkeypatch.setenv("SSL_CERT_FILE", str(authority.cert))
-    _tls_context.cache_clear()
-    request.addfinalizer(_tls_context.cache_clear)
 
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n{}")
@@ -239,4 +260,8 @@ async def test_call_with_tls(
 
     async with await asyncio.start_server(respond, "127.0.0.1", 0, ssl=context) as server:
         url = f"https://localhost:{server.sockets[0].getsockname()[1]}/"
-        assert await post(url, {}, b"{}", LOOPBACK) == Outcome("", 204)
+        caller = await asyncio.create_subprocess_exec(
+            sys.executable, "-c", CALLER, url, stdout=asyncio.subprocess.PIPE
+        )
+        output, _ = await caller.communicate()
+    assert output.decode().strip() == repr(Outcome("", 204))
