@@ -108,10 +108,7 @@ class PeerStatuses:
 
     def disk_reports(self) -> dict[str, DiskReport]:
         """Return the disk report of each connected broker."""
-        return {
-            link.node: msgspec.msgpack.decode(status.disk, type=DiskReport)
-            for link, status in self.received.items()
-        }
+        return {link.node: _disk_report(status) for link, status in self.received.items()}
 
     def update(self) -> None:
         """Send the status if the state of the lease has changed."""
@@ -174,3 +171,8 @@ class PeerStatuses:
             if self._clock.monotonic_s() >= until_s:
                 return
             await asyncio.sleep(POLL_S)
+
+
+def _disk_report(status: Standing) -> DiskReport:
+    """Return the disk report in a status. A new link has none until its first status arrives."""
+    return msgspec.msgpack.decode(status.disk, type=DiskReport) if status.disk else DiskReport()
