@@ -430,10 +430,6 @@ class MailboxRouter:
     def linked_nodes(self) -> Collection[str]:
         return self._links.keys()
 
-    @property
-    def feature_level(self) -> int:
-        return self._view.feature_level
-
     def partition(self, slot: int) -> Partition:
         """Return the partition of a slot for an internal request. Raises UNAVAILABLE."""
         partition = self.partitions_here.get(slot)
