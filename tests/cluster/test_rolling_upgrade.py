@@ -49,13 +49,27 @@ class MixedCluster(Cluster):
 
     async def upgrade(self, name: str) -> None:
         """Stop a process, and start the current release with the same data and the same ports."""
+        await self._terminate(name)
+        self.upgraded.add(name)
+        await self._start_again(name)
+
+    async def roll_back(self, name: str) -> None:
+        """Return a process to the previous release. A broker gets an empty directory."""
+        await self._terminate(name)
+        self.upgraded.remove(name)
+        if name in self.brokers:
+            self.wipe(name)
+        await self._start_again(name)
+
+    async def _terminate(self, name: str) -> None:
         process = self.process(name)
         process.signal(signal.SIGTERM)
         code = await asyncio.to_thread(process.wait)
         assert code == 0, f"{name} exited {code}\n{self.log()}"
-        self.upgraded.add(name)
+
+    async def _start_again(self, name: str) -> None:
         if name in self.brokers:
-            self.brokers[name].command = self.command
+            self.brokers[name].command = [*self._release_of(name), *self.command]
         else:
             del self.metas.processes[name]
         await faults.start(self, name)
@@ -135,6 +149,28 @@ async def test_upgrade_with_the_brokers_first_loses_nothing(tmp_path: Path) -> N
     async with MixedCluster(tmp_path) as cluster:
         names = [*cluster.names, *cluster.metas.names]
         await upgrade_under_load(cluster, names)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+async def test_rollback_before_the_last_broker_loses_nothing(tmp_path: Path) -> None:
+    """First the brokers, then the meta nodes, as docs/run/upgrading.md says."""
+    async with MixedCluster(tmp_path) as cluster:
+        names = [*cluster.metas.names, *cluster.names[:-1]]
+        load = Load(cluster)
+        await load.begin()
+        try:
+            for change, order in ((cluster.upgrade, names), (cluster.roll_back, names[::-1])):
+                for name in order:
+                    await change(name)
+                    await cluster.settled()
+                    await load.acknowledged(faults.SENDS)
+            await load.finish()
+        finally:
+            await load.disconnect()
+        (await load.check("a rollback")).check()
+        await wait_until_equal(cluster)
+        assert await cluster.feature_level() == PREVIOUS.feature_level
 
 
 @pytest.mark.long
