@@ -158,7 +158,7 @@ class RemoteAgent:
     ) -> Task | Message:
         """Send a message. Returns when the agent has ended the task, or waits for the caller.
 
-        If the message is an answer, a broker that can do so stores `on_behalf_of` with it.
+        If the message is an answer, the broker stores `on_behalf_of` with it.
         """
         validate_history_length(request.configuration)
         with a2a_errors():
@@ -456,7 +456,7 @@ class RemoteAgent:
             return _Sent(task, generation, 0)
         if _is_own(question) and await self._has_answered_subtask(message.task_id, msg_id):
             return _Sent(task, generation, 0)
-        if not (question and on_behalf_of and await self._stores_claims(message.task_id)):
+        if question is None:
             on_behalf_of = ""
         try:
             if question is not None and question["node"]:
@@ -492,12 +492,6 @@ class RemoteAgent:
         except TaskChanged, TaskEnded, Forbidden:  # Sending reports what matters of these.
             return False
         return True
-
-    async def _stores_claims(self, task_id: str) -> bool:
-        """Return whether all brokers can store for whom the gateway answers."""
-        fields = {"limit": 0, "answers": True}
-        reply = await self._client.command("TASK.GET", self._mail_address, task_id, fields=fields)
-        return "answers" in reply
 
     async def _answer_subtask(
         self, message: Message, question: dict[str, Any], msg_id: str, on_behalf_of: str
