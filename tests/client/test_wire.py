@@ -107,6 +107,11 @@ def test_invalid_reply_raises_invalid_request(reply: bytes) -> None:
     assert caught.value.code == "INVALID_REQUEST"
 
 
+def test_missing_field_of_a_reply_asks_for_an_upgrade() -> None:
+    with pytest.raises(mq9.RequestError, match="must be upgraded: it sent no `task`"):
+        wire.reply_fields(b'{"error":"","msg_id":7}')["task"]
+
+
 @pytest.mark.parametrize("read", [wire.json_messages, wire.reply_fields])
 def test_error_reply_raises_its_exception(read: Any) -> None:
     with pytest.raises(mq9.NotFound, match="gone"):

@@ -712,7 +712,7 @@ def replay_config(version: str | None) -> dict[str, Any]:
 
 
 def message_from(item: dict[str, Any]) -> Message:
-    """Decode one message of any broker."""
+    """Decode one message of a JSON reply, in any payload encoding."""
     try:
         raw = message_payload(item)
         seconds = int(item.get("create_time") or 0)
