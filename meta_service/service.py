@@ -208,8 +208,9 @@ class Api:
         if request.feature_level > FLOOR or self._cache.view.config.feature_level >= FLOOR:
             return
         await self._committed(self._engine.barrier(), context)  # A new leader's view can lag.
-        brokers = self._cache.view.brokers.values()
-        if newer := sorted(each.id for each in brokers if each.feature_level > FLOOR):
+        view = self._cache.view
+        newer = sorted(each.id for each in view.brokers.values() if each.feature_level > FLOOR)
+        if newer and view.config.feature_level < FLOOR:
             reason = (
                 f"{request.node} supports feature level {request.feature_level}, which is too old "
                 f"for the data of {', '.join(newer)}: start it with their release of mq9"
