@@ -18,7 +18,7 @@ from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 from itertools import accumulate, chain, islice
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol, cast
 
 import msgspec
 
@@ -152,7 +152,8 @@ def unpack_content(data: bytes, block: Block) -> Content:
     if digest_of(data) != block.digest:
         raise error("DATA_DAMAGED", reason=f"{name} has the wrong checksum")
     try:
-        size = zstd.get_frame_info(data).decompressed_size
+        # The type stubs omit the None for a frame that does not state its size.
+        size = cast(int | None, zstd.get_frame_info(data).decompressed_size)
         if size is None or size > ARCHIVE_CONTENT_BYTES_MAX:
             reason = f"{name} has {size or 'an unknown number of'} bytes after decompression"
             raise error("DATA_DAMAGED", reason=reason)

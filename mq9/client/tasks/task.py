@@ -333,8 +333,7 @@ class Task:
         this client is none of them. The task stores `on_behalf_of` as the claim of this user that
         it answers for that person.
         """
-        is_line = isinstance(on_behalf_of, str) and {"\r", "\n"}.isdisjoint(on_behalf_of)
-        if on_behalf_of and not is_line:
+        if on_behalf_of and not _is_one_line(on_behalf_of):
             raise error("INVALID_REQUEST", reason="`on_behalf_of` must be one line of text")
         status = await self.reader.get(limit=0)
         question = question or self.asked
@@ -628,3 +627,7 @@ def _has_closed(node: TaskNode, question_id: str) -> bool:
 def _unknown_question(question_id: str) -> Exception:
     reason = f"{question_id!r} is not the id of a question that this task can answer"
     return error("INVALID_REQUEST", reason=reason)
+
+
+def _is_one_line(text: object) -> bool:
+    return isinstance(text, str) and {"\r", "\n"}.isdisjoint(text)
