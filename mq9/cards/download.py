@@ -215,5 +215,5 @@ def _checked_addresses(host: str, is_allowed: IsAllowed) -> list[str]:
     for address in addresses:
         if not is_allowed(ipaddress.ip_address(address)):
             reason = f"{host} has the address {address}, which is not a public address"
-            raise error("FORBIDDEN", reason=reason)
+            raise error("FORBIDDEN", reason=f"{reason}; --allow-private permits it")
     return addresses

@@ -101,7 +101,7 @@ def test_imports_and_webhooks_agree_with_iana() -> None:
     ["127.0.0.1", "localhost", "::1", EVERYWHERE, "2130706433", "127.1", "::ffff:127.0.0.1"],
 )
 def test_private_host_is_rejected_in_every_notation(host: str) -> None:
-    with pytest.raises(Forbidden, match="not a public address"):
+    with pytest.raises(Forbidden, match="not a public address; --allow-private"):
         _checked_addresses(host, is_public)
 
 

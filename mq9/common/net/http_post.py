@@ -152,7 +152,9 @@ def _problem(failure: Exception) -> str:
         return "the TLS handshake failed"
     if isinstance(failure, aiohttp.ClientConnectorError):
         return "cannot connect"
-    return "no valid HTTP response"
+    if isinstance(failure, aiohttp.ClientConnectionError):
+        return "the connection closed before a response"
+    return "no valid HTTP response: it is malformed, or its head is too large"
 
 
 def _outcome(response: aiohttp.ClientResponse) -> Outcome:

@@ -92,7 +92,8 @@ async def test_url_is_used_as_given() -> None:
 
 
 OK = b"HTTP/1.1 200 OK\r\n"
-INVALID = Outcome("no valid HTTP response")
+INVALID = Outcome("no valid HTTP response: it is malformed, or its head is too large")
+CLOSED = Outcome("the connection closed before a response")
 RESPONSES = {
     "interim": (
         b"HTTP/1.1 100\r\n\r\nHTTP/1.1 199\r\nRetry-After: 9\r\n\r\nHTTP/1.1 500\r\n\r\n",
@@ -154,7 +155,7 @@ async def test_canceled_call_closes_its_connection() -> None:
 async def test_incomplete_head_is_no_success() -> None:
     assert [
         (await _call(response, closes=True))[0] for response in (b"", OK, b"HTTP/1.1 100\r\n\r\n")
-    ] == [INVALID] * 3
+    ] == [CLOSED] * 3
 
 
 async def test_lost_connection_is_not_retried() -> None:
@@ -166,7 +167,7 @@ async def test_lost_connection_is_not_retried() -> None:
 
     async with await asyncio.start_server(hang_up, "127.0.0.1", 0) as server:
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
-        assert (await post(url, {}, b"", LOOPBACK), len(heads)) == (INVALID, 1)
+        assert (await post(url, {}, b"", LOOPBACK), len(heads)) == (CLOSED, 1)
 
 
 async def test_allowed_address_without_a_receiver() -> None:
