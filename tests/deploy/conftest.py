@@ -6,18 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.composition import COMPOSE, Composition
+from tests.deploy.composition import Composition
 
 
 @pytest.fixture
-def composition(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Composition]:
-    """The services of docker-compose.yml, or of the file that is the parameter, as local processes, not started. Running
-    processes must exit with code 0."""
+def composition(tmp_path: Path) -> Iterator[Composition]:
+    """The services of docker-compose.yml as local processes, not started. Each must exit with 0."""
     if sys.platform != "linux":
         pytest.skip("only Linux supports all addresses of 127.0.0.0/8")
     directory = tmp_path / "composition"
     directory.mkdir()
-    services = Composition(directory, getattr(request, "param", COMPOSE))
+    services = Composition(directory)
     services.make_keys()
     yield services
     codes = services.close()

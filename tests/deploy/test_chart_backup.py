@@ -27,7 +27,7 @@ from broker_node.storage.backup_age import COMPLETED_FILE
 from tests.deploy.composition import BROKERS, ENTRYPOINT, Composition
 from tests.deploy.rendering import CHART, RejectedError, builds_tools, of_kind, pods, rendered
 from tests.support.certificates import Authority
-from tests.support.releases import BY_NAME, packages_of, running_in
+from tests.support.releases import PREVIOUS, packages_of, running_in
 from tests.support.s3 import BUCKET, s3_server
 
 PROGRAM = CHART / "files" / "backup.py"
@@ -319,10 +319,10 @@ def _objects(store: dict[str, str], url: str) -> set[str]:
 
 
 @pytest.mark.slow
-def test_job_completes_a_backup_in_a_pod_of_release_0_9(tmp_path: Path) -> None:
+def test_job_finishes_in_a_pod_of_the_previous_release(tmp_path: Path) -> None:
     """During an upgrade, the new job runs beside old brokers."""
     finish = runpy.run_path(str(PROGRAM))["FINISH"]
-    python = [*running_in(packages_of(BY_NAME["0.9"], tmp_path)), sys.executable]
+    python = [*running_in(packages_of(PREVIOUS, tmp_path)), sys.executable]
     with s3_server() as store:
         command = [*python, "-c", finish, f"{TARGET}/status.json", "{}"]
         subprocess.run(command, env=os.environ | store, check=True, timeout=RUN_TIMEOUT_S)

@@ -17,6 +17,7 @@ from meta_service.settings import FIELDS as META_FIELDS
 from meta_service.settings import parse_members
 from meta_service.settings import resolve as resolve_meta
 from mq9.common.config.settings import FIELDS, meta_addresses, resolve
+from mq9.errors import RequestError
 from tests.cli.conftest import Cli
 from tests.deploy.composition import (
     BROKERS,
@@ -108,6 +109,12 @@ def test_every_variable_is_a_setting(plain: dict[str, dict[str, Any]]) -> None:
         "MQ9_URL",
         "HOME",
     }
+
+
+def test_image_needs_credentials_or_to_be_open() -> None:
+    with pytest.raises(RequestError, match="MQ9_OPEN=true"):
+        resolve({}, image_environment())
+    assert resolve({}, image_environment() | {"MQ9_OPEN": "true"}).open
 
 
 def test_file_contains_no_secret(plain: dict[str, dict[str, Any]]) -> None:

@@ -63,6 +63,7 @@ def test_new_container_has_the_messages_and_the_token(
     assert len(token) == 64
     assert token not in line + first.process.log
     assert "mq9-entrypoint token" in first.process.log
+    assert "MQ9_OPEN=true" in first.process.log
     assert stat.S_IMODE((volume / "broker" / "client.token").stat().st_mode) == 0o600
     assert first.execute("mq9", "mailbox", "ls").returncode == 4
     assert first.execute("mq9", "mailbox", "ls", "--token", token).returncode == 0

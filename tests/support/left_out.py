@@ -60,7 +60,6 @@ LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
         "test_three_brokers_with_certificates",
     ),
     "tests/deploy/test_docker_run.py": ("test_volume_at_the_default_path_keeps_its_data",),
-    "tests/deploy/test_first_release.py": ("test_cluster_of_the_compose_file_starts",),
     "tests/integrations/frameworks/test_adapters.py": ("test_agent_in_a_tenant",),
     "tests/integrations/frameworks/test_chat_page.py": (
         "test_page_on_a_cluster_outlives_its_worker",
