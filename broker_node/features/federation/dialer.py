@@ -230,10 +230,6 @@ class Dialer:
 
     def _open(self, endpoint: Endpoint, connection: _Connection, hello: Hello) -> None:
         """Open the link, or raise `_Refusal` if the peer's hello does not permit that."""
-        if hello.code == "UNKNOWN_COMMAND":
-            raise _Refusal(
-                "the release of the peer has no federation: messages wait until it is upgraded"
-            )
         if self._federation.is_closed:
             raise _Refusal("this broker stops")
         if hello.error or hello.name != self._peer.name:

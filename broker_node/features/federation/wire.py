@@ -37,7 +37,6 @@ class Hello(msgspec.Struct, frozen=True):
     to: str = ""  # the cluster that it expects
     release: Annotated[str, msgspec.Meta(max_length=64)] = ""
     error: str = ""
-    code: str = ""
     parts: bool = True  # Without it, release 0.11 sends no frames in parts (frames.py).
 
     def release_problem(self) -> str:

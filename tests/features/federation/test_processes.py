@@ -35,9 +35,7 @@ from tests.features.federation.linked_servers import (
 from tests.meta.cluster import until
 from tests.support.certificates import Authority
 from tests.support.ports import free_ports
-from tests.support.raw import RawClient
-from tests.support.releases import BY_NAME, packages_of, running_in
-from tests.support.server import COMMAND, ServerProcess
+from tests.support.server import ServerProcess
 
 LANES: Final = 4
 
@@ -146,16 +144,8 @@ async def test_certificate_proves_the_name_of_a_peer(
         ] == mq9.__version__
 
 
-@pytest.fixture
-def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The last release without federation."""
-    return packages_of(BY_NAME["0.3"], tmp_path_factory.mktemp("previous"))
-
-
 @pytest.mark.slow
-async def test_status_names_each_mistake(
-    start_server: MakeServer, tmp_path: Path, previous: Path
-) -> None:
+async def test_status_names_each_mistake(start_server: MakeServer, tmp_path: Path) -> None:
     """One cluster has several peers, and each address has another mistake."""
     other_key, other_line = new_api_key("planner")
     pair = Authority(tmp_path / "ca").issue("eu")
@@ -163,50 +153,29 @@ async def test_status_names_each_mistake(
     no_users = start_server(cluster_name="nousers", peers="us", embedding="none", monitor_port=0)
     no_peers = start_server(embedding="none")
     unknown_ca = start_server(embedding="none", tls_cert=str(pair.cert), tls_key=str(pair.key))
-    older = ServerProcess(
-        tmp_path / "older",
-        command=[*running_in(previous), *COMMAND],
-        embedding="none",
+    cases = {
+        "eu": (eu.url, KEY, "does not have us in --peers"),
+        "misnamed": (eu.url, KEY, "this is the cluster eu, and not misnamed"),
+        "wrongkey": (eu.url, "wrong", "does not accept the key"),
+        "plain": (f"tls://127.0.0.1:{eu.port}", KEY, "the peer has no TLS"),
+        "nousers": (no_users.url, KEY, "has no users"),
+        "nopeers": (no_peers.url, KEY, "this broker has no peers"),
+        "unknown": (f"tls://127.0.0.1:{unknown_ca.port}", KEY, "certificate verify failed"),
+    }
+    peers, keys = (
+        ",".join(f"{name}={case[index]}" for name, case in cases.items()) for index in (0, 1)
     )
-    (tmp_path / "older").mkdir()
-    older.start()
-    try:
-        cases = {
-            "eu": (eu.url, KEY, "does not have us in --peers"),
-            "misnamed": (eu.url, KEY, "this is the cluster eu, and not misnamed"),
-            "wrongkey": (eu.url, "wrong", "does not accept the key"),
-            "plain": (f"tls://127.0.0.1:{eu.port}", KEY, "the peer has no TLS"),
-            "nousers": (no_users.url, KEY, "has no users"),
-            "nopeers": (no_peers.url, KEY, "this broker has no peers"),
-            "unknown": (f"tls://127.0.0.1:{unknown_ca.port}", KEY, "certificate verify failed"),
-            "older": (older.url, KEY, "messages wait until it is upgraded"),
-        }
-        peers, keys = (
-            ",".join(f"{name}={case[index]}" for name, case in cases.items()) for index in (0, 1)
-        )
-        us = start_server(**us_settings("") | {"peers": peers, "peer_key": keys})
-        async with mq9.connect(us.url, token=TOKEN) as client:
-            await client.send("orders.in@older", b"waits")
+    us = start_server(**us_settings("") | {"peers": peers, "peer_key": keys})
+    async with mq9.connect(us.url, token=TOKEN) as client:
 
-            async def are_named() -> bool:
-                problems = {
-                    each["name"]: each["problem"]
-                    for each in (await client.command("PEER.STATUS", fields={}))["peers"]
-                }
-                return all(case[2] in problems[name] for name, case in cases.items())
+        async def are_named() -> bool:
+            problems = {
+                each["name"]: each["problem"]
+                for each in (await client.command("PEER.STATUS", fields={}))["peers"]
+            }
+            return all(case[2] in problems[name] for name, case in cases.items())
 
-            await until("all mistakes", are_named, PATIENCE_S)
-            with RawClient("127.0.0.1", older.port) as before:  # `mq9.connect` refuses it.
-                before.connect()
-                assert not before.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "orders.in"})["error"]
-            older.command = COMMAND
-            older.restart(**eu_settings(tmp_path) | {"cluster_name": "older", "port": older.port})
-            async with mq9.connect(older.url, token=TOKEN) as upgraded:
-                assert (await next_message(upgraded, "orders.in")).headers[
-                    "mq9-from"
-                ] == "anonymous@us"
-    finally:
-        older.stop()
+        await until("all mistakes", are_named, PATIENCE_S)
     for key in (other_key, TOKEN):  # neither another user nor the operator can be the peer
         async with mq9.connect(eu.url, token=key) as client:
             with pytest.raises(mq9.Forbidden, match="must be that of the user asia"):

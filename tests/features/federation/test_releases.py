@@ -13,6 +13,7 @@ from tests.features.federation.linked_servers import (
     PATIENCE_S,
     TOKEN,
     eu_settings,
+    next_message,
     status_when,
     us_settings,
 )
@@ -81,6 +82,9 @@ async def test_messages_wait_for_a_peer_that_is_too_old(
     eu = make_server(command=commands["eu"], **eu_settings(tmp_path)).start(PATIENCE_S)
     us = make_server(command=commands["us"], **us_settings(eu.url)).start(PATIENCE_S)
     old, new = (eu, us) if old_name == "eu" else (us, eu)
+    with RawClient("127.0.0.1", old.port, timeout_s=60) as raw:  # `mq9.connect` refuses it.
+        raw.connect(auth_token=TOKEN)
+        assert not raw.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "box"})["error"]
     send(new, f"box@{old_name}", "a")
     async with mq9.connect(new.url, token=TOKEN, timeout_s=60) as client:
         status = await status_when(client, lambda status: "release 0.10" in status["problem"])
@@ -89,3 +93,5 @@ async def test_messages_wait_for_a_peer_that_is_too_old(
         old.command = COMMAND
         old.restart(port=old.port)
         await status_when(client, lambda status: status["connected"])
+    async with mq9.connect(old.url, token=TOKEN, timeout_s=60) as upgraded:
+        assert (await next_message(upgraded, "box")).payload == b"a" * 30_000
