@@ -199,19 +199,16 @@ class Members:
             self.revision += 1
 
     def on_hello(self, peer: str, configured: Names) -> None:
-        """A peer has announced its configured list. That of an older release is empty."""
+        """A peer has announced its configured list."""
         is_news = configured not in (self.configured, self._announced.get(peer))
-        if configured and is_news and not self.stored and not self.introduced.addresses:
+        if is_news and not self.stored and not self.introduced.addresses:
             log.warning(
                 "--members has %s on %s, but %s here; a new cluster needs the same list everywhere",
                 describe(configured),
                 peer,
                 describe(self.configured),
             )
-        if configured:
-            self._announced[peer] = configured
-        else:
-            self._announced.pop(peer, None)
+        self._announced[peer] = configured
 
     def disagrees(self, peer: str) -> bool:
         """Whether a peer has announced another list than the configured one of this node."""
@@ -307,7 +304,7 @@ class Members:
     def follow(
         self, lists: MemberLists, leader_log: Position, roster: Roster | None = None
     ) -> None:
-        """Store the lists and the roster of the leader. An older release sends no lists.
+        """Store the lists and the roster of the leader. Without lists, the present ones stay.
 
         `leader_log` is the term of the message and the end of the leader's log. Each change adds
         an entry, so it shows which of two messages has the newer lists.

@@ -110,7 +110,6 @@ def test_copy_is_cancelled_only_if_links_stay_down(reports, is_cancelled):
 
 
 def test_empty_broker_causes_no_cut():
-    """Brokers of release 0.7 report empty ones too."""
     view = cluster_with("x")
     cuts = planner_after(view, heartbeat("a", lost="x"), heartbeat("x", lost="a")).balancer.cuts
     assert not cuts.update(view, 0.0)

@@ -163,7 +163,7 @@ def test_round_needs_a_majority_for_its_own_number(tmp_path):
     rounds = Rounds("a", Members("a", "bcde", tmp_path))
     for peer in "bcd":
         rounds.on_reply(peer, rounds.number)
-    rounds.on_reply("e", 0)  # an older release, or a node that has not caught up
+    rounds.on_reply("e", 0)  # a node that has not caught up
     assert rounds.is_supported_by("bcd")
     assert not rounds.is_supported_by("bcde")
     rounds.number += 1

@@ -73,7 +73,7 @@ def test_a_new_node_leads_only_nodes_with_its_list(ram):
     members = node_a(ram, ABD)
     members.on_hello("b", ABC)
     assert not members.elects("b")
-    members.on_hello("b", frozenset())  # an older release
+    members.on_hello("b", ABD)
     assert members.elects("b")
 
 
@@ -81,7 +81,7 @@ def test_a_follower_stores_the_newest_lists_of_the_leader(ram):
     members = node_a(ram, ABD)
     members.follow((ABC,), Position(2, 11))
     members.follow((ABD, ABC), Position(2, 10))
-    members.follow((), Position(3, 12))  # an older release
+    members.follow((), Position(3, 12))
     assert read_members(ram) == (ABC,)
 
 

@@ -105,7 +105,7 @@ def test_members_are_stored_for_the_same_configuration(tmp_path):
     assert not MetaNodes(["m1:1"], None, tmp_path).learned
 
 
-def test_node_of_an_older_release_does_not_erase_the_members():
+def test_node_without_a_leader_does_not_erase_the_members():
     nodes = informed_nodes("m1:1")
     nodes.learn(OURS, ())
     assert nodes.learned == MEMBERS[1:]

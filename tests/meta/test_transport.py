@@ -260,7 +260,7 @@ async def test_a_hello_with_a_wrong_value_is_rejected(
     stranger.send(frame(hello(await stranger.challenge(), secret, **more).SerializeToString()))
     assert await stranger.is_closed()
     await rejected(pair[0])
-    assert pair[0].hellos == [("b", NodeInfo(True, b"", 1))], "only the real peer was announced"
+    assert pair[0].hellos == [("b", pair[1].node_info())], "only the real peer was announced"
 
 
 async def test_a_hello_with_a_field_of_a_newer_release_is_valid(pair: Couple) -> None:

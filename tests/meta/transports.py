@@ -22,7 +22,7 @@ class Node:
         self.connected: set[str] = set()
         self.hellos: list[tuple[str, NodeInfo]] = []
         self.rejection = ""
-        self._info = NodeInfo(True, b"", feature_level)
+        self._info = NodeInfo(True, b"", feature_level, members=frozenset({identity.node, *peers}))
         self.transport = Transport(
             identity, {peer: ("127.0.0.1", port) for peer, port in peers.items()}, self
         )
