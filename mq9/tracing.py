@@ -268,7 +268,6 @@ def _attributes(name: str, operation: str, address: str) -> dict[str, str]:
     shown = _shown_address(address)
     attributes = {
         "messaging.system": "mq9",
-        "messaging.system.name": "mq9",  # dashboards for release 0.7 and earlier use this name
         "messaging.operation.name": name,
         "messaging.operation.type": operation,
         "messaging.destination.template": shown,

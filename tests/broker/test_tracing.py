@@ -137,7 +137,6 @@ def test_one_trace_survives_a_restart(start_server: MakeServer, collector: Colle
     ]
     assert _attributes(stored) == {
         "messaging.system": "mq9",
-        "messaging.system.name": "mq9",
         "messaging.destination.name": "orders",
         "mq9.node.id": socket.gethostname(),
         "messaging.operation.name": "send",
