@@ -1,4 +1,4 @@
-"""Steps, waits and signals with grants, tenants, quotas, the audit log, and brokers of the previous release."""
+"""Steps, waits and signals with grants, tenants, quotas and the audit log."""
 
 from contextlib import closing
 

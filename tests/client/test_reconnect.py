@@ -27,11 +27,6 @@ async def _stored(observer: mq9.Client, mailbox: str, count: int) -> None:
         }
 
 
-async def _restart(server: ServerProcess) -> None:
-    await asyncio.to_thread(server.kill)
-    await asyncio.to_thread(server.start)
-
-
 async def test_calls_succeed_after_a_server_restart(server: ServerProcess) -> None:
     async with mq9.connect(server.url, timeout_s=30, reconnect_delay_s=0.02) as client:
         mailbox = await client.mailbox_create()

@@ -26,7 +26,6 @@ FETCH_ATTEMPTS = 3  # a registry can fail for a moment
 # folders that builds in the repository create
 GENERATED = ("node_modules", "dist", "target", "__pycache__")
 BUILD_TIMEOUT_S = 840
-Commands = list[list[str]]
 # Error texts of npm, Go, Maven, Cargo and `_run` if the package registry is not reachable.
 UNREACHABLE = re.compile(
     r"ENOTFOUND|EAI_AGAIN|ECONNREFUSED|ETIMEDOUT|ENETUNREACH|EHOSTUNREACH|ERR_SOCKET_TIMEOUT"

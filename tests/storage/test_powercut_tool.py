@@ -10,8 +10,6 @@ import pytest
 from tests.support import powercut
 from tests.support.powercut import SECTOR_BYTES, Cut, Names, Sync, Trace, Write
 
-Found = dict[str, set[bytes | None]]
-
 PRELUDE = """
 import os, mmap, threading
 os.mkdir("d")

@@ -36,7 +36,7 @@ class Call:
     args: dict[str, str] = field(default_factory=dict)  # Each argument, by its name.
     captured: str = ""  # The arguments that `input` lacks, such as the variables of a closure.
     work: str = ""  # The name of a step's function.
-    shape: str = ""  # The field names in the input. Only workers of release 0.7 read them.
+    shape: str = ""  # The field names in the input. Other clients compare them in a replay.
     # The objects that the call uses, and that no argument describes. They are never stored.
     unseen: tuple[object, ...] = ()
 

@@ -226,7 +226,7 @@ class ObjectStore:
 
         `for_task` is the parent of the task.
         """
-        # As a whole payload, a small file also reaches a cluster of an earlier release.
+        # A peer cluster gets a stored file like any other, so a small one needs no upload.
         is_remote = "@" in mail_address and not isinstance(mail_address, Capability)
         if is_file(value) and (not is_stored(value) or is_remote):
             return await self.file_message(

@@ -111,7 +111,7 @@ def _fields_by_path(value: Any, count_max: int) -> Mapping[str, Any]:
 
 
 def shape_of(value: Any, depth: int = 0) -> str:
-    """Return the field names of the classes in a value, which a replay in release 0.7 needs."""
+    """Return the field names of the classes in a value, which other clients compare in a replay."""
     if depth == _DEPTH_MAX:
         return ""
     if isinstance(value, list | tuple):
