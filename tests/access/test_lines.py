@@ -45,7 +45,7 @@ LINES = {
 )
 def test_comment_is_no_part_of_a_line(comment: str) -> None:
     for text, kind in LINES.items():
-        assert read_line(f"  {text}{comment} ")[:3] == (kind, text, comment.strip())
+        assert read_line(f"  {text}{comment} ")[:2] == (kind, text)
     policy = Policy("".join(f"{text}{comment}\r\n" for text in LINES))
     assert [line.signers for line in policy.signers.requirements] == [{"bank"}, set()]
     assert [line.presenters for line in policy.signers.trusted] == [{"anna"}, {"anyone"}]

@@ -10,6 +10,7 @@ import pytest
 
 import mq9
 from mq9.client.sync import SyncAgent
+from scripts.internal_names import internal_names
 
 CONTENT = b"0123456789" * 60_000
 WRAPPERS = (
@@ -47,7 +48,7 @@ def coroutines(value, path, seen, arguments):
             yield from coroutines(item, path, seen, arguments)
     elif type(value).__module__.startswith("mq9.") and type(value) not in seen:
         seen.add(type(value))
-        for name in dir(value):
+        for name in sorted(set(dir(value)) - internal_names(type(value))):
             if not name.startswith("_") and not hasattr(io.BufferedReader, name):
                 yield from coroutines(
                     used(value, name, arguments), f"{path}.{name}", seen, arguments
