@@ -10,12 +10,11 @@ from typing import Any, cast
 import pytest
 
 from broker_node.clients.parser import Parser
-from mq9.common.config.features import FEATURE_LEVEL
 from mq9.nats import encoder
 from mq9.nats.frames import Connect, Ping, ProtocolError, Publish, Subscribe
 from mq9.protocol.moves import INBOX_SUFFIX, LEAVE, SUGGESTION
 from sdk.conformance.driver import DEADLINE_S
-from tests.client.server import REPLY
+from tests.client.server import LEVEL, REPLY
 
 INFO = {
     "server_id": "N",
@@ -26,8 +25,6 @@ INFO = {
     "headers": True,
     "max_payload": 10_000,
 }
-# with these, a client sends no probe
-LEVEL = {"mq9_level": FEATURE_LEVEL, "go": f"mq9 level {FEATURE_LEVEL}"}
 
 
 class PathServer:

@@ -15,13 +15,16 @@ REPLY = b'{"error":"","mailboxes":[],"msg_id":1}'
 TOO_MANY_WAIT = b'{"error":"limit exceeded: requests waiting for messages","code":"LIMIT_EXCEEDED"}'
 MESSAGE = b'{"error":"","messages":[{"msg_id":1,"payload":"YQ==","priority":"normal","fence":"1"}]}'
 
+# With these fields, a client sends no probe. The Rust client sees only the second one.
+LEVEL = {"mq9_level": FEATURE_LEVEL, "go": f"mq9 level {FEATURE_LEVEL}"}
+
 
 class ScriptedServer:
     """`rejected` is a subject after which the server sends an error, and closes the connection. `replies` come first."""
 
     def __init__(self, *, rejected: str = "", **info: Any) -> None:
         self.rejected = rejected.encode()
-        self.info = {"max_payload": 1000, "headers": True, "mq9_level": FEATURE_LEVEL, **info}
+        self.info = {"max_payload": 1000, "headers": True, **LEVEL, **info}
         self.connects: list[dict[str, Any]] = []
         self.subjects: list[str] = []
         self.replies: list[bytes] = []

@@ -134,16 +134,24 @@ class ServerProcess:
     def start(self, timeout_s: float = START_TIMEOUT_S) -> ServerProcess:
         """Start the broker and wait for the ready line. Raises StartError with the exit code and the log."""
         # A port of the operating system could belong to an outgoing connection when the broker starts again.
-        self.values |= {
+        chosen = {
             name: free_ports(1)[0]
             for name, value in self.values.items()
             if name.endswith("port") and value == 0
         }
+        self.values |= chosen
         self._process = Process(
             self.command, self._log_path, environment(self.values) | self._environment
         )
         self._process.spawn()
-        self._ready = parse_ready(self._process.read_line(timeout_s))
+        try:
+            self._ready = parse_ready(self._process.read_line(timeout_s))
+        except StartError as failure:
+            # Another test run on this machine can take a port before the broker has bound it.
+            if not any(f"port {port} is in use" in str(failure) for port in chosen.values()):
+                raise
+            self.values |= dict.fromkeys(chosen, 0)
+            return self.start(timeout_s)
         self._process.drain_output()
         return self
 

@@ -16,9 +16,10 @@ from broker_node.protocols.amqp.routing.model import Texts
 def is_narrow_form(stored: Texts, arguments: Texts) -> bool:
     """Whether such a release would have stored `arguments` as `stored`."""
     try:
-        return _values(stored) == _in_single_precision(_values(arguments))
+        narrowed: object = _in_single_precision(_values(arguments))
     except OverflowError:  # That release could not store this number.
         return False
+    return _values(stored) == narrowed
 
 
 def _values(texts: Texts) -> dict[str, Any]:
