@@ -61,7 +61,6 @@ NO_CONSTANTS = {
     # A developer writes it into the environment of a test, to select names of bounds.
     "mq9.common.config.bounds.internal_bound",
     # These read the access document, which only an operator writes.
-    "mq9.access.lines.Line",
     "mq9.access.lines.words_of",
     "mq9.access.lines._VALUES",
     "mq9.access.lines._has_open_bracket",
