@@ -35,7 +35,7 @@ class Mq9Error(Exception):
 
     retryable: ClassVar[bool] = False  # True: the same request may succeed later
     # of NO_AGENT in a client: the nearest agents, and why each was passed over
-    candidates: tuple[RoutingCandidate, ...] = ()
+    candidates: "tuple[RoutingCandidate, ...]" = ()  # noqa: UP037  # for `__annotations__`
     # in a client, if a rate limit has refused the request: the seconds until a retry can succeed
     retry_after_s: float | None = None
 

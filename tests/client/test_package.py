@@ -1,6 +1,8 @@
 """The names of the package `mq9`, and the modules that `import mq9` loads."""
 
+import annotationlib
 import importlib
+import inspect
 import subprocess
 import sys
 import tomllib
@@ -46,3 +48,14 @@ def test_version_matches_the_distribution() -> None:
 
 def test_package_has_the_marker_for_type_information() -> None:
     assert (ROOT / "mq9" / "py.typed").is_file()
+
+
+@pytest.mark.parametrize("name", mq9.__all__)
+def test_annotations_need_no_name_of_type_checkers(name: str) -> None:
+    """Libraries read them, and Python evaluates them at that moment."""
+    value = getattr(mq9, name)
+    owners = [each for each in getattr(value, "__mro__", [value]) if callable(each)]
+    methods = [each for _, each in inspect.getmembers_static(value, inspect.isfunction)]
+    for each in (*owners, *(each for each in methods if not each.__name__.startswith("_"))):
+        hints = annotationlib.get_annotations(each, format=annotationlib.Format.FORWARDREF)
+        assert "ForwardRef" not in repr(hints), each
