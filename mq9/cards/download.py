@@ -16,7 +16,9 @@ This is blocking code for the command line, which has urllib3 but not aiohttp.
 import ipaddress
 import socket
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
+from threading import Thread
 from typing import Final, NamedTuple
 from urllib.parse import SplitResult, urljoin, urlsplit
 
@@ -94,6 +96,23 @@ def download(
         url = f"https://{url}"
     deadline = _Deadline(clock, clock.monotonic_s() + timeout_s, timeout_s)
     check: IsAllowed = (lambda _: True) if allow_private else is_allowed
+    found: Future[Download] = Future()
+
+    def look() -> None:
+        try:
+            found.set_result(_find(url, check, deadline))
+        except Exception as failure:  # noqa: BLE001  # The caller gets it.
+            found.set_exception(failure)
+
+    # No timeout of a socket ends a name lookup, or a head that arrives byte by byte.
+    Thread(target=look, name="mq9-download", daemon=True).start()
+    try:
+        return found.result(timeout_s)
+    except TimeoutError:
+        raise deadline.missed(url) from None
+
+
+def _find(url: str, is_allowed: IsAllowed, deadline: _Deadline) -> Download:
     path = urlsplit(url).path
     well_known = (
         []
@@ -101,7 +120,7 @@ def download(
         else [url.rstrip("/") + suffix for suffix in WELL_KNOWN]
     )
     for place in [url, *well_known] if path.strip("/") else well_known:
-        status, body = _get(place, check, deadline)
+        status, body = _get(place, is_allowed, deadline)
         if status == 200 and place == url and well_known and body.lstrip()[:1] == b"<":
             continue  # this is a web page; the card may be at a well-known path
         if status == 200:
@@ -142,7 +161,8 @@ def _request(url: str, is_allowed: IsAllowed, deadline: _Deadline) -> tuple[int,
     addresses = _checked_addresses(parts.hostname or "", is_allowed)
     try:
         for address in addresses[:-1]:
-            with suppress(urllib3.exceptions.ConnectTimeoutError):  # also for a refusal
+            # This includes a refused connection, and a slow TLS handshake.
+            with suppress(urllib3.exceptions.TimeoutError):
                 return _request_at(address, parts, deadline, _CONNECT_S)
         return _request_at(addresses[-1], parts, deadline, deadline.timeout_s)
     except urllib3.exceptions.ReadTimeoutError:
@@ -181,10 +201,7 @@ def _request_at(
             body += chunk
             if len(body) > DOCUMENT_BYTES_MAX:
                 raise error("PAYLOAD_TOO_LARGE", size=len(body), limit=DOCUMENT_BYTES_MAX)
-            left_s = deadline.left_s(url)
-            # The timeout of a socket starts again with each read.
-            if stream := getattr(response.connection, "sock", None):
-                stream.settimeout(left_s)
+            deadline.left_s(url)  # The thread ends if the caller has stopped waiting.
         return response.status, response.headers.get("Location", ""), bytes(body)
 
 

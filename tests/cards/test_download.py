@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
+from threading import Event
 from typing import Any
 
 import pytest
@@ -222,14 +223,16 @@ def test_tls_and_host_header_use_the_name(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 @pytest.mark.slow
-def test_dripping_server_exceeds_deadline() -> None:
-    """The server drips its body, until the client has closed the connection."""
+@pytest.mark.parametrize("start", [b"HTTP/1.1 200 OK\r\nA: ", b"HTTP/1.1 200 OK\r\n\r\n"])
+def test_dripping_server_exceeds_deadline(start: bytes) -> None:
+    """The server drips its head or its body."""
+    has_ended = Event()
 
     def drip() -> None:
         with listener.accept()[0] as connection, suppress(ConnectionError):
-            connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
+            connection.sendall(start)
             connection.settimeout(0.01)
-            while True:
+            while not has_ended.is_set():
                 with suppress(TimeoutError):
                     if not connection.recv(4096):
                         return
@@ -239,6 +242,9 @@ def test_dripping_server_exceeds_deadline() -> None:
         listener.settimeout(30)
         server = pool.submit(drip)
         url = f"http://127.0.0.1:{listener.getsockname()[1]}/a.json"
-        with pytest.raises(Mq9Error, match="no complete response within 1 s"):
-            download(url, CLOCK, allow_private=True, timeout_s=1)
+        try:
+            with pytest.raises(Mq9Error, match="no complete response within 1 s"):
+                download(url, CLOCK, allow_private=True, timeout_s=1)
+        finally:
+            has_ended.set()
         server.result(30)
