@@ -42,7 +42,7 @@ _ANY_VALUE: Final = "V"  # An argument of the type void only demands that the he
 def texts_of_table(table: bytes) -> Texts:
     """Return the entries of an AMQP table as sorted pairs of texts.
 
-    Equal values give equal texts, even if they are numbers of different widths.
+    Equal numbers give equal texts in any width, unless they are inside an array or a table.
     """
     entries = read_table(table).items()
     return tuple(sorted((name.decode("latin-1"), _text_of(value)) for name, value in entries))
@@ -90,10 +90,9 @@ def _accepts(argument: str, header: str) -> bool:
     is_nested = argument.startswith(NESTED) and header.startswith(NESTED)
     # A number has 2 to 9 bytes, so a longer header differs. It would be slow to decode.
     can_be_equal = is_nested and len(header) <= 5 * len(argument)
-    return can_be_equal and _in_one_width(argument) == _in_one_width(header)
+    return can_be_equal and argument == _header_in_one_width(header)
 
 
-@lru_cache(maxsize=32)  # Each binding of an exchange asks for the same header.
 def _in_one_width(text: str) -> str:
     """Encode an array or a table again, because libraries choose the widths of its numbers."""
     try:
@@ -103,13 +102,17 @@ def _in_one_width(text: str) -> str:
         return text  # A malformed value equals only itself.
 
 
+# Each binding of an exchange asks for the same header.
+_header_in_one_width: Final = lru_cache(maxsize=32)(_in_one_width)
+
+
 @dataclass(slots=True, eq=False)
 class _Node:
-    """A node of the trie. `bindings` is the ordered set of those whose keys end here."""
+    """A node of the trie. `bindings` has those whose keys end here, with the texts to compare."""
 
     word: str = ""
     children: dict[str, _Node] = field(default_factory=dict)
-    bindings: dict[Binding, None] = field(default_factory=dict)
+    bindings: dict[Binding, Texts] = field(default_factory=dict)
 
     def reached(self) -> Iterator[_Node]:
         """Yield this node and the chain of `#` nodes below it, because `#` can match no word."""
@@ -153,7 +156,10 @@ class Bindings:
 
     def add(self, binding: Binding) -> None:
         self.by_queue.setdefault(binding.queue, {})[binding.name] = binding
-        self._path(binding.key)[-1].bindings[binding] = None
+        self._path(binding.key)[-1].bindings[binding] = tuple(
+            (name, _in_one_width(text) if text.startswith(NESTED) else text)
+            for name, text in binding.arguments
+        )
         self.shares.add(binding.account)
 
     def remove(self, binding: Binding) -> None:
@@ -176,7 +182,7 @@ class Bindings:
             return [binding for key in keys for binding in self._match_key(key)]
         by_name = dict(headers)
         self.steps += sum(1 + len(each.arguments) for each in self._root.bindings)
-        return [each for each in self._root.bindings if _has_headers(each.arguments, by_name)]
+        return [each for each, texts in self._root.bindings.items() if _has_headers(texts, by_name)]
 
     def _match_key(self, key: str) -> list[Binding]:
         """Walk the trie, keeping all nodes whose patterns match the words so far."""

@@ -19,7 +19,7 @@ def is_narrow_form(stored: Texts, arguments: Texts) -> bool:
         narrowed: object = _in_single_precision(_values(arguments))
     except OverflowError:  # That release could not store this number.
         return False
-    return _values(stored) == narrowed
+    return repr(_values(stored)) == repr(narrowed)  # For `==`, True is 1.
 
 
 def _values(texts: Texts) -> dict[str, Any]:

@@ -29,7 +29,7 @@ def test_numbers_in_an_array_match_in_any_width(argument):
 
 @pytest.mark.parametrize(
     ("stored", "value", "other"),
-    [("N0.10000000149011612", 0.1, 0.2), (NARROW, [1], [2]), ("N7", 7, 1e300)],
+    [("N0.10000000149011612", 0.1, 0.2), (NARROW, [1], [True]), ("N7", 7, 1e300)],
     ids=["fraction", "array", "integer"],
 )
 def test_stored_binding_can_be_unbound(one, stored, value, other):
