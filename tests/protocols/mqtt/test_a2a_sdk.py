@@ -73,9 +73,9 @@ async def agents(client: mq9.Client, port: int) -> AsyncIterator[None]:
 async def call_all(client: mq9.Client, port: int) -> None:
     async def ask(agent: str) -> str:
         request = sdk.A2ARequest(text="Oslo", request_id="1").to_json()
-        return dict(
-            [part async for part in sdk.Requester(**place(port)).stream(agent, request, "1")]
-        )["artifact"]
+        parts = [part async for part in sdk.Requester(**place(port)).stream(agent, request, "1")]
+        assert "artifact" in dict(parts), parts
+        return dict(parts)["artifact"]
 
     async def submit() -> object:
         return await (await client.submit("acme.plant.weather", "Rome")).result()
