@@ -51,7 +51,7 @@ def test_package_has_the_marker_for_type_information() -> None:
 
 
 @pytest.mark.parametrize("name", mq9.__all__)
-def test_annotations_need_no_name_of_type_checkers(name: str) -> None:
+def test_annotations_can_be_read(name: str) -> None:
     """Libraries read them, and Python evaluates them at that moment."""
     value = getattr(mq9, name)
     owners = [each for each in getattr(value, "__mro__", [value]) if callable(each)]

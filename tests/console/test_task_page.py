@@ -128,6 +128,7 @@ def test_late_cancel_retry_and_delete_say_who(
         call(anna, "RETRY", task)
         call(anna, "CANCEL", task)
         assert re.search("anna retried the task first.*had no effect", refusal(tab))
+    refresh(tab)  # An earlier refresh can still show the task as open, without this button.
     open_dialog(tab, "Delete task")
     call(anna, "DELETE", task)
     assert re.search("deleted the task first.*had no effect", refusal(tab))
