@@ -22,7 +22,7 @@ NO_ID: Final = 0  # the id of a new call, which `FederationLink.call` replaces
 
 # An earlier release would silently ignore fields of calls, such as who may answer a question.
 _OLDEST_RELEASE: Final = (0, 11)
-_RELEASE: Final = re.compile(r"(\d+)\.(\d+)", re.ASCII)
+_RELEASE: Final = re.compile(r"(\d{1,9})\.(\d{1,9})", re.ASCII)
 _TEXT_CHARS_MAX: Final = 300  # of an error from a peer
 
 Answered = Callable[[Mq9Error | None, bytes], None]  # gets an error, or the body of the answer
