@@ -113,7 +113,7 @@ def download(
 
 
 def _find(url: str, is_allowed: IsAllowed, deadline: _Deadline) -> Download:
-    path = urlsplit(url).path
+    path = _split(url).path
     well_known = (
         []
         if path.lower().endswith(ENDINGS)
@@ -148,7 +148,10 @@ def _get(url: str, is_allowed: IsAllowed, deadline: _Deadline) -> tuple[int, byt
         status, location, body = _request(url, is_allowed, deadline)
         if status not in _REDIRECTS or not location:
             return status, body
-        target_url = urljoin(url, location)
+        try:
+            target_url = urljoin(url, location)
+        except ValueError as failure:
+            raise error("UNAVAILABLE", reason=f"{url} redirects to no URL: {failure}") from None
         if urlsplit(url).scheme == "https" and urlsplit(target_url).scheme != "https":
             raise error("FORBIDDEN", reason=f"{url} redirects from https to {target_url}")
         url = target_url
@@ -201,7 +204,7 @@ def _request_at(
             body += chunk
             if len(body) > DOCUMENT_BYTES_MAX:
                 raise error("PAYLOAD_TOO_LARGE", size=len(body), limit=DOCUMENT_BYTES_MAX)
-            deadline.left_s(url)  # The thread ends if the caller has stopped waiting.
+            deadline.left_s(url)  # It raises if the caller has stopped waiting.
         return response.status, response.headers.get("Location", ""), bytes(body)
 
 

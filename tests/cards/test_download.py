@@ -245,6 +245,13 @@ def test_dripping_server_exceeds_deadline(start: bytes) -> None:
         try:
             with pytest.raises(Mq9Error, match="no complete response within 1 s"):
                 download(url, CLOCK, allow_private=True, timeout_s=1)
+            if start.endswith(b"\r\n\r\n"):
+                server.result(30)  # The client stops reading a body, and closes the connection.
         finally:
             has_ended.set()
         server.result(30)
+
+
+def test_malformed_url_is_refused() -> None:
+    with pytest.raises(Mq9Error, match="not a URL"):
+        download("http://[", CLOCK)
