@@ -16,9 +16,7 @@ This is blocking code for the command line, which has urllib3 but not aiohttp.
 import ipaddress
 import socket
 from collections.abc import Callable
-from concurrent.futures import Future
 from contextlib import suppress
-from threading import Thread
 from typing import Final, NamedTuple
 from urllib.parse import SplitResult, urljoin, urlsplit
 
@@ -26,6 +24,7 @@ import urllib3
 
 from mq9.cards.documents import ENDINGS
 from mq9.common.base.clock import Clock
+from mq9.common.base.daemon_calls import call_on_daemon_thread
 from mq9.common.net import networks
 from mq9.errors import Mq9Error, error
 
@@ -96,16 +95,8 @@ def download(
         url = f"https://{url}"
     deadline = _Deadline(clock, clock.monotonic_s() + timeout_s, timeout_s)
     check: IsAllowed = (lambda _: True) if allow_private else is_allowed
-    found: Future[Download] = Future()
-
-    def look() -> None:
-        try:
-            found.set_result(_find(url, check, deadline))
-        except Exception as failure:  # noqa: BLE001  # The caller gets it.
-            found.set_exception(failure)
-
     # No timeout of a socket ends a name lookup, or a head that arrives byte by byte.
-    Thread(target=look, name="mq9-download", daemon=True).start()
+    found = call_on_daemon_thread(lambda: _find(url, check, deadline), "mq9-download")
     try:
         return found.result(timeout_s)
     except TimeoutError:

@@ -162,7 +162,9 @@ class Mq9Client:
         async def handle(message: Message) -> None:
             try:
                 await handler(message)
-            except Exception as failure:  # The program's error handler sees it first.
+            except Exception as failure:
+                # The published SDK shows each failure to `error_handler`. Raising it again keeps
+                # the message from being acknowledged.
                 if error_handler is not None:
                     await error_handler(message, failure)
                 raise

@@ -95,7 +95,8 @@ class BackgroundLoop(asyncio.SelectorEventLoop):
             partial(green.original("socket", "getaddrinfo"), host, port, **options), None
         )
 
-    def run_in_executor[Result](  # type: ignore[override]  # any arguments
+    # The base class types `args` by the parameters of `func`; this method only passes them on.
+    def run_in_executor[Result](  # type: ignore[override]
         self, executor: Any, func: Callable[..., Result], *args: Any
     ) -> asyncio.Future[Result]:
         """After monkey patching, let the waiting caller run the function.

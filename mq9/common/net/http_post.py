@@ -9,9 +9,7 @@ import asyncio
 import socket
 import string
 from collections.abc import Mapping
-from concurrent.futures import Future
 from functools import partial
-from threading import Thread
 from typing import Final, NamedTuple
 from urllib.parse import quote, urlsplit
 
@@ -20,6 +18,7 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from yarl import URL
 
 from mq9.common.base.clock import SystemClock
+from mq9.common.base.daemon_calls import call_on_daemon_thread
 from mq9.common.config.limits import (
     WEBHOOK_FIELD_BYTES_MAX,
     WEBHOOK_RETRY_AFTER_S_MAX,
@@ -117,28 +116,15 @@ class _Sockets:
 
 
 class _Resolver(AbstractResolver):
-    """Resolves on a new thread.
-
-    A lookup cannot be canceled, so a slow name server could occupy all threads of the loop's pool.
-    """
+    """Resolves on a new thread, so that a slow name server cannot occupy the loop's pool."""
 
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
-        found: Future[list[ResolveResult]] = Future()
-        found.set_running_or_notify_cancel()
-
-        def look_up() -> None:
-            try:
-                infos = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM)
-            except (OSError, ValueError) as failure:
-                found.set_exception(failure)
-                return
-            result = partial(ResolveResult, hostname=host, port=port, proto=0, flags=0)
-            found.set_result([result(host=str(each[4][0]), family=each[0]) for each in infos])
-
-        Thread(target=look_up, name="mq9-resolver", daemon=True).start()
-        return await asyncio.wrap_future(found)
+        look_up = partial(socket.getaddrinfo, host, port, family, socket.SOCK_STREAM)
+        infos = await asyncio.wrap_future(call_on_daemon_thread(look_up, "mq9-resolver"))
+        result = partial(ResolveResult, hostname=host, port=port, proto=0, flags=0)
+        return [result(host=str(each[4][0]), family=each[0]) for each in infos]
 
     async def close(self) -> None:
         """It holds nothing."""
